@@ -1,21 +1,15 @@
-"""Test drivers for one core (`Bench`) and for several cores in virtual time (`Swarm`).
+"""Identities, records and cores for tests, and `Bench`, which drives a single core.
 
-Events go in and effects come out. Frames are real, and a model is random bytes. This is
-deliberately not a simulator: latency is constant and nothing is lost. Link models and faults belong
-in `simulations/`.
+Events go in and effects come out. Frames are real, and a model is random bytes. `swarm.py` drives
+several cores.
 """
 
 from __future__ import annotations
 
-import heapq
 import math
 import random
-from collections import Counter, defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
 from functools import cache
-from hashlib import sha256
-from itertools import count
 from typing import Any
 
 from p2pnode.protocols.api import effects as fx
@@ -51,7 +45,6 @@ from p2pnode.protocols.wire.members import (
     swarm_id_of,
 )
 from p2pnode.protocols.wire.merkle import (
-    CHUNK_BYTES,
     Buffer,
     Digest,
     Tree,
@@ -75,18 +68,12 @@ from p2pnode.protocols.wire.messages import (
     Trait,
 )
 from p2pnode.protocols.wire.signatures import sign_offer, sign_record
-from tests.support.core_tables import check_tables
 
 SWARM = "harness"
 SCHEMA = b"schema of tests!"
 SWARM_SCOPE = swarm_digest(SWARM)  # Of the records that are valid in all runs.
 SCOPE = SWARM_SCOPE + SCHEMA
 SIZE = 1000  # bytes of a model: one chunk
-LATENCY_S = 0.01
-TRAIN_S = 0.5
-# Events between two checks of a core's tables. A check costs as much as an event, and an overfull
-# table stays overfull.
-LOOK_EVERY = 7
 
 
 @cache
@@ -301,7 +288,7 @@ class Bench:
         saved = encode_saved_state(self.core.saved_state(self.now))
         memory = decode_saved_state(saved, self.limits)
         self.now += after
-        sequence = self.core.status(self.now).sequence + 1
+        sequence = self.status.sequence + 1
         self.core = make_core(
             0, memory=memory, now=self.now, sequence=sequence, **(self._options | options)
         )
@@ -390,9 +377,17 @@ class Bench:
             decode(send.data, self.limits) for send in sent if send.peer == identity(number).peer
         ]
 
+    def sent(self, kind: Any, number: int, effects: list[fx.Effect] | None = None) -> list[Any]:
+        """Like `said`, but only the messages of one type."""
+        return [message for message in self.said(number, effects) if isinstance(message, kind)]
+
+    @property
+    def status(self) -> Any:
+        return self.core.status(self.now)
+
     @property
     def active(self) -> set[PeerId]:
-        return {peer.peer for peer in self.core.status(self.now).peers if peer.active}
+        return {peer.peer for peer in self.status.peers if peer.active}
 
     @property
     def gossip(self) -> GossipStatus:
@@ -406,178 +401,6 @@ class Bench:
     def score(self, number: int) -> float:
         """Penalty points of node `number`."""
         return self.core._scores.points(identity(number).peer, self.now)
-
-
-@dataclass
-class Swarm:
-    """Several cores in virtual time.
-
-    `frozen` nodes neither send nor receive, but their links stay up.
-    """
-
-    cores: dict[int, Core]
-    size: int = SIZE
-    train: bool = True
-    now: float = 0.0
-    frozen: set[int] = field(default_factory=set)
-    counts: Counter[str] = field(default_factory=Counter)
-    trace: list[tuple[float, int, fx.Effect]] | None = None
-    # Models, each offered at once.
-    learned: defaultdict[int, set[Digest]] = field(default_factory=lambda: defaultdict(set))
-
-    def __post_init__(self) -> None:
-        self._heap: list[tuple[float, int, int, ev.Event, int]] = []
-        self._order = count(1)
-        self._handled = 0
-        self._links: dict[frozenset[int], int] = {}
-        self._closing: set[int] = set()
-        self._number = {identity(i).peer: i for i in self.cores}
-        self.blobs: dict[int, dict[Digest, bytes]] = {
-            i: {digest_of("initial", self.size): blob("initial", self.size)} for i in self.cores
-        }
-        self._parts: dict[tuple[int, Digest], dict[int, bytes]] = {}
-        self._trees: dict[Digest, Tree] = {
-            digest_of("initial", self.size): Tree.of(blob("initial", self.size))
-        }
-        for number in self.cores:
-            self.at(self.now, number, ev.Tick())
-
-    def at(self, time: float, number: int, event: ev.Event, link: int = 0) -> None:
-        """Schedule `event` for node `number` at `time`, unless its link has closed by then."""
-        heapq.heappush(self._heap, (time, next(self._order), number, event, link))
-
-    def cut(self, first: int, other: int, after: float = 0.0) -> None:
-        """Break the link between two nodes, and notify both."""
-        link = self._links.get(frozenset((first, other)))
-        if link is not None and link not in self._closing:
-            self._closing.add(link)
-            self.at(self.now + after, first, ev.PeerDown(identity(other).peer, "cut"))
-            self.at(self.now + after, other, ev.PeerDown(identity(first).peer, "cut"))
-
-    def run(self, seconds: float) -> None:
-        """Advance virtual time."""
-        end = self.now + seconds
-        while self._heap and self._heap[0][0] <= end:
-            self.now, _, number, event, link = heapq.heappop(self._heap)
-            if isinstance(event, ev.PeerDown):
-                self._links.pop(frozenset((number, self._number[event.peer])), None)
-            stale = isinstance(event, ev.Tick) and self.now < self.cores[number].deadline
-            if number in self.frozen or stale or (link and link not in self._links.values()):
-                continue
-            self.heard(number, event, link)
-            core = self.cores[number]
-            for effect in self._handle(core, event):
-                if self.trace is not None:
-                    self.trace.append((self.now, number, effect))
-                self._carry_out(number, effect)
-            assert core.deadline > self.now, "a deadline that has passed is a busy loop"
-            self._handled += 1
-            if self._handled % LOOK_EVERY == 0:
-                check_tables(core)
-            if core.deadline < float("inf"):
-                self.at(core.deadline, number, ev.Tick())
-        self.now = end
-
-    def _handle(self, core: Core, event: ev.Event) -> list[fx.Effect]:
-        return core.handle(event, self.now)
-
-    @property
-    def trace_hash(self) -> str:
-        """A hash over every effect so far; `trace` must be on."""
-        assert self.trace is not None, "set `trace` to a list first"
-        plain = [
-            (t, i, replace(e, data=bytes(e.data)) if isinstance(e, fx.WriteChunk) else e)
-            for t, i, e in self.trace
-        ]
-        return sha256("\n".join(map(repr, plain)).encode()).hexdigest()
-
-    def heard(self, number: int, event: ev.Event, link: int) -> None:
-        """Hook called before node `number` handles `event`. Link number 0 means no link."""
-
-    def _carry_out(self, number: int, effect: fx.Effect) -> None:
-        self.counts[type(effect).__name__] += 1
-        stored = self.blobs[number]
-        match effect:
-            case fx.Dial(peer, addresses):
-                self._dial(number, peer, addresses)
-            case fx.Hangup(peer, reason):
-                self._hang_up(number, peer, reason)
-            case fx.Send(peer, data):
-                self._deliver(number, peer, data)
-            case fx.SendBlob(peer, digest, first, chunks):
-                for frame in blob_frames(
-                    digest, stored[digest], self._trees[digest], first, chunks
-                ):
-                    self._deliver(number, peer, frame)
-            case fx.WriteChunk(digest, size, offset, data, leaf):
-                assert leaf == self._trees[digest].levels[0][offset // CHUNK_BYTES]
-                part = self._parts.setdefault((number, digest), {})
-                assert offset not in part, "a chunk is written once"
-                part[offset] = bytes(data)
-                if sum(map(len, part.values())) == size:
-                    stored[digest] = b"".join(part[at] for at in sorted(part))
-            case fx.Discard(digest):
-                stored.pop(digest, None)
-                self._parts.pop((number, digest), None)
-            case fx.TrainModel(steps) if self.train:
-                digest = self._new_model(number, self.now)
-                self.learned[number].add(digest)
-                self.at(self.now + TRAIN_S, number, ev.ModelTrained(digest, self.size, steps, 1.0))
-            case fx.Merge(_, inputs):
-                assert all(
-                    Tree.of(stored[model.digest]).digest == model.digest for model in inputs
-                ), "merging what isn't there"
-                digest = self._new_model(number, ("merged", self.now))
-                self.at(
-                    self.now + 0.1,
-                    number,
-                    ev.Merged(digest, self.size, True, tuple(i.digest for i in inputs)),
-                )
-            case fx.Report(kind, _, text):
-                self.counts[f"{kind.name}: {text}"] += 1
-
-    def _new_model(self, number: int, name: object) -> Digest:
-        data = random.Random(f"{number} {name}").randbytes(self.size)
-        tree = Tree.of(data)
-        self.blobs[number][tree.digest] = data
-        self._trees[tree.digest] = tree
-        return tree.digest
-
-    def _dial(self, number: int, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
-        other = int(addresses[0].split("/")[2])
-        pair = frozenset((number, other))
-        if (
-            other not in self.cores
-            or other in self.frozen
-            or pair in self._links
-            or other == number
-        ):
-            self.at(self.now + LATENCY_S, number, ev.DialFailed(peer, addresses, "nobody there"))
-            return
-        self._links[pair] = link = next(self._order)
-        self.at(
-            self.now + LATENCY_S, number, ev.PeerUp(identity(other).peer, addresses[0], True), link
-        )
-        self.at(
-            self.now + LATENCY_S,
-            other,
-            ev.PeerUp(identity(number).peer, f"/sim/{number}/in", False),
-            link,
-        )
-
-    def _hang_up(self, number: int, peer: PeerId, reason: str) -> None:
-        other = self._number[peer]
-        link = self._links.get(frozenset((number, other)))
-        if link is not None and link not in self._closing:
-            self._closing.add(link)
-            self.at(self.now + 2 * LATENCY_S, number, ev.PeerDown(peer, reason))
-            self.at(self.now + 2 * LATENCY_S, other, ev.PeerDown(identity(number).peer, reason))
-
-    def _deliver(self, number: int, peer: PeerId, data: bytes) -> None:
-        other = self._number[peer]
-        link = self._links.get(frozenset((number, other)))
-        if link is not None:
-            self.at(self.now + LATENCY_S, other, ev.Frame(identity(number).peer, data), link)
 
 
 def verify_chunk(digest: Digest, size: int, index: int, chunk: Buffer, proof: bytes) -> bool:

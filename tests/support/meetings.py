@@ -14,7 +14,8 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard, Task
 from tests.support.core import identity
-from tests.support.learning_swarm import LearningSwarm
+from tests.support.members import learning_swarm
+from tests.support.swarm import Swarm
 
 DIGITS_PARAMETERS = 4810
 HIDDEN_BIASES = slice(64 * 64, 65 * 64)
@@ -36,7 +37,7 @@ def dead_units() -> Tensor:
 
 
 def without_keep(job: object) -> object:
-    """A `LearningSwarm.change_job` that discards the work of the side that yields."""
+    """A `Member.change_job` that discards the work of the side that yields."""
     return dataclasses.replace(job, keep=0.0) if isinstance(job, Adopt) else job
 
 
@@ -87,12 +88,12 @@ def regression(number: int, size: int = 4) -> Task:
     )
 
 
-def late_meeting(apart: int, *, together: int = 0, size: int = 4, seed: int = 0) -> LearningSwarm:
+def late_meeting(apart: int, *, together: int = 0, size: int = 4, seed: int = 0) -> Swarm:
     """Return a regression swarm whose members have each published `apart` rounds alone.
 
     Before that, they have published `together` rounds as one swarm.
     """
-    swarm = LearningSwarm(lambda number: regression(number, size), size, seed=seed, limits=LIMITS)
+    swarm = learning_swarm(lambda number: regression(number, size), size, seed=seed, limits=LIMITS)
     alone = [[number] for number in range(size)]
     if not together:
         swarm.partition(*alone)
@@ -103,7 +104,7 @@ def late_meeting(apart: int, *, together: int = 0, size: int = 4, seed: int = 0)
     return swarm
 
 
-def worst_errors(swarm: LearningSwarm, rounds: int) -> list[float]:
+def worst_errors(swarm: Swarm, rounds: int) -> list[float]:
     """Run for some rounds, and return the highest error of any member after each."""
     errors = []
     for _ in range(rounds):
@@ -135,7 +136,7 @@ class Halves:
         self.stopped: Collection[int] = ()
         self._make_task = make_task
         limits = dataclasses.replace(LIMITS, ledger_bytes_max=ledger_bytes_max)
-        self.swarm = LearningSwarm(self._task_of, 4, mode=mode, seed=seed, limits=limits)
+        self.swarm = learning_swarm(self._task_of, 4, mode=mode, seed=seed, limits=limits)
 
     def train_apart(self, rounds: int) -> None:
         """Start both halves without contact, and run until the second has published `rounds`."""

@@ -1,4 +1,4 @@
-"""Assertions on the errors of merge rules."""
+"""Inputs for merge rules, and assertions on their errors."""
 
 from __future__ import annotations
 
@@ -6,9 +6,34 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
+import torch
+from torch import Tensor
 
-from p2pnode.protocols.encoding.tensors import ModelFault
+from p2pnode.protocols.encoding.tensors import ModelFault, Schema
 from p2pnode.protocols.merging.base import InvalidReceivedModel
+from p2pnode.protocols.merging.permutation import chain_of, reordered
+
+State = dict[str, Tensor]
+
+
+def near(state: State, seed: int, noise: float = 0.02) -> State:
+    """Return a copy with a little noise added to every float."""
+    rng = torch.Generator().manual_seed(seed)
+    floats = [name for name, value in state.items() if value.is_floating_point()]
+    return state | {
+        name: state[name]
+        + noise * torch.randn(state[name].shape, generator=rng, dtype=torch.float64)
+        for name in floats
+    }
+
+
+def mixed(schema: Schema, state: State, seed: int) -> State:
+    """Return a copy with permuted hidden units."""
+    chain = chain_of(schema)
+    rng = torch.Generator().manual_seed(seed)
+    return dict(
+        reordered(chain, state, [torch.randperm(width, generator=rng) for width in chain.widths])
+    )
 
 
 @contextmanager

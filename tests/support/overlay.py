@@ -1,13 +1,13 @@
 """An overlay of real cores on the simulator's network, without learning.
 
-The tests of failure detection and healing use it. Nodes can vanish, return, move, pause or be slow,
+The tests of failure detection and healing use it. Nodes can vanish, return, move or pause,
 and the test can inspect their views. Nothing is trained, so hours of virtual time take seconds. All
 protocol decisions are left to the cores.
 """
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
@@ -17,124 +17,92 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Contact
 from p2pnode.simulations.environment.network import SimulatedNetwork, address_of
 from p2pnode.simulations.environment.rules import Packet, PacketKind, PacketRules
 from p2pnode.simulations.environment.topology import components
-from p2pnode.simulations.environment.world import World
-from tests.support.core import identity
+from tests.support.core import SCHEMA, SWARM, contact, identity
 from tests.support.core_tables import check_tables
+from tests.support.swarm import Node, Swarm
 
-SWARM = "overlay"
-SCHEMA = b"schema of tests!"
 SILENCE = "unresponsive"  # the reason given when a peer is presumed dead
 
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """A peer was declared dead. `really` is its true state: dead, paused or healthy.
+    """A peer was declared dead.
 
     `others_reach` is True if another active peer could have reached it, so that an indirect ping
     would have kept it.
     """
 
-    at: float
     by: int
     peer: int
-    really: str
+    is_healthy: bool
     others_reach: bool
 
 
-class Machine:
-    """A core on the network.
+class Machine(Node):
+    """An endpoint of the simulator's network, whose links can be half-open or work one way."""
 
-    Events are queued while it is paused. Handling an event takes `service_s`.
-    """
-
-    def __init__(self, overlay: Overlay, index: int, who: int, core: Core) -> None:
-        self.index = index
-        self.peer = identity(who).peer
-        self.core = core
-        self.alive = True
-        self.born = overlay.world.now
-        self.service_s = 0.0
-        self.paused_until = 0.0
+    def __init__(self, overlay: Overlay) -> None:
+        super().__init__()
+        self.is_paused = False
         self._overlay = overlay
-        self._world = overlay.world
         self._waiting: deque[ev.Event] = deque()
-        self._local = False
-        self._wakes_at = float("inf")
 
-    def handle(self, event: ev.Event) -> None:
-        """Deliver an event to this node, which may handle it later."""
-        if self.alive:
-            self._waiting.append(event)
-            self._work()
+    @property
+    def alive(self) -> bool:
+        return self.is_running
 
-    def wake(self) -> None:
-        """Schedule a tick for the core's next deadline."""
-        due = max(self.core.deadline, self._world.now)
-        if self.alive and due < self._wakes_at:
-            self._wakes_at = due
-            self._world.at(due, partial(self._tick, due))
-
-    def _tick(self, due: float) -> None:
-        if due != self._wakes_at or not self.alive:
-            return
-        self._wakes_at = float("inf")
-        if self.core.deadline <= self._world.now:
-            # The worst case: the timer fires before the queued events are handled.
-            self._waiting.appendleft(ev.Tick())
-            self._work()
-        else:
-            self.wake()
+    def make_core(self, *, index: int, contacts: tuple[Contact, ...]) -> Core:
+        self.index = index
+        self.peer = identity(self.number).peer
+        limits = self._overlay.limits
+        return Core(
+            identity=identity(self.number),
+            settings=CoreSettings(
+                swarm=SWARM, schema=SCHEMA, samples=100, limits=limits, model_bytes_max=1
+            ),
+            model=ModelState(Digest(bytes(32)), 1),
+            randomness=self.swarm.world.randomness("core", index, 1),
+            now=self.swarm.now,
+            addresses=(address_of(index, self.peer),),
+            contacts=contacts,
+        )
 
     def pause(self, seconds: float) -> None:
-        """Stop handling events for a while."""
-        self.paused_until = max(self.paused_until, self._world.now + seconds)
+        """Queue all events for a while."""
 
-    def _work(self) -> None:
-        if self._local or not self.alive:
-            return
-        now = self._world.now
-        if now < self.paused_until:
-            self._later(self.paused_until)
-        elif self.service_s and self._waiting:
-            self._later(now + self.service_s)
+        def resume() -> None:
+            self.is_paused = False
+            self.handle(ev.Tick())  # The worst case: timers fire before the queued events.
+            while self._waiting:
+                self.handle(self._waiting.popleft())
+
+        self.is_paused = True
+        self.swarm.world.after(seconds, resume)
+
+    def handle(self, event: ev.Event) -> None:
+        if self.is_paused:
+            self._waiting.append(event)
         else:
-            while self._waiting and self.alive:
-                self._do(self._waiting.popleft())
+            super().handle(event)
 
-    def _later(self, when: float) -> None:
-        self._local = True
-        self._world.at(when, self._again)
-
-    def _again(self) -> None:
-        self._local = False
-        if self._world.now >= self.paused_until and self._waiting and self.alive:
-            self._do(self._waiting.popleft())
-        self._work()
-
-    def _do(self, event: ev.Event) -> None:
-        if isinstance(event, ev.Tick) and self.core.deadline > self._world.now:
-            self.wake()
-            return
+    def carry_out(self, effect: fx.Effect) -> None:
         overlay = self._overlay
-        for effect in self.core.handle(event, self._world.now):
-            match effect:
-                case fx.Send(peer, data):
-                    overlay.network.send(self, peer, data)
-                case fx.Dial(peer, addresses):
-                    overlay.counts["dials"] += 1
-                    overlay.network.dial(self, peer, addresses)
-                case fx.Hangup(peer, reason):
-                    overlay.network.hang_up(self, peer, reason)
-                case fx.Report(kind, peer, text):
-                    overlay.reported(self.index, kind, peer, text)
-        self.wake()
+        match effect:
+            case fx.Send(peer, data):
+                overlay.network.send(self, peer, data)
+            case fx.Dial(peer, addresses):
+                overlay.dials += 1
+                overlay.network.dial(self, peer, addresses)
+            case fx.Hangup(peer, reason):
+                overlay.network.hang_up(self, peer, reason)
+            case fx.Report(fx.ReportKind.LEFT, peer, text) if text == SILENCE:
+                overlay.record_death(self.number, self.swarm.numbers[peer])
 
 
 class Overlay:
@@ -154,105 +122,56 @@ class Overlay:
         self.count = count
         self.limits = limits
         self.bootstraps = bootstraps
-        self.world = World(seed)
+        self.swarm = Swarm([Machine(self) for _ in range(count)], seed=seed)
+        self.nodes: list[Machine] = self.swarm.members
+        self.world = self.swarm.world
+        self.run = self.swarm.run
         self.rules = PacketRules()
         self.network = SimulatedNetwork(self.world, self.rules, latency_s, 100.0)
-        self.nodes: dict[int, Machine] = {}
-        self.counts: Counter[str] = Counter()
+        self.dials = 0
         self.deaths: list[Death] = []
-        self._number = {identity(index).peer: index for index in range(count)}
-        self._lives: Counter[int] = Counter()
-        self._contacts = contacts
         starts = self.world.randomness("starts")
         for index in range(count):
             at = starts.uniform(0, start_s)
-            self.world.at(0.0 if index < bootstraps else at, partial(self.start, index))
+            known = tuple(map(contact, contacts(index)))
+            self.world.at(0.0 if index < bootstraps else at, partial(self.start, index, known))
 
-    def start(
-        self, index: int, known: tuple[Contact, ...] | None = None, who: int | None = None
-    ) -> None:
-        """Start a node, or restart it from its saved state.
-
-        `who` selects the key of another node, which has moved to this address.
-        """
-        self._lives[index] += 1
-        who = index if who is None else who
-        key = identity(who)
-        self._number[key.peer] = index
-        here = Contact(key.peer, (address_of(index, key.peer),))
-        settings = CoreSettings(
-            swarm=SWARM, schema=SCHEMA, samples=100, limits=self.limits, model_bytes_max=1
-        )
-        drawn = self.world.randomness("core", index, self._lives[index])
-        first = (
-            tuple(self.contact(other) for other in self._contacts(index))
-            if known is None
-            else known
-        )
-        core = Core(
-            identity=key,
-            settings=settings,
-            model=ModelState(Digest(bytes(32)), 1),
-            randomness=drawn,
-            now=self.world.now,
-            addresses=here.addresses,
-            contacts=first,
-        )
-        node = self.nodes[index] = Machine(self, index, who, core)
+    def start(self, index: int, known: tuple[Contact, ...], *, moved_to: int = 0) -> None:
+        """Start a node with saved peers, at its usual place in the network or at another."""
+        node = Machine(self)  # The old address must keep its dead endpoint.
+        node.swarm = self.swarm
+        node.number = index
+        self.nodes[index] = node
+        node.boot(index=moved_to or index, contacts=known)
         self.network.attach(node)
-        node.wake()
-        bootstrap_addresses = tuple(
-            self.contact(bootstrap).addresses[0]
-            for bootstrap in range(self.bootstraps)
-            if bootstrap != index
-        )
-        if bootstrap_addresses:
-            node.handle(ev.Join(bootstrap_addresses))
-
-    def contact(self, index: int) -> Contact:
-        """Return the contact of a node that has not moved."""
-        peer = identity(index).peer
-        return Contact(peer, (address_of(index, peer),))
+        self.swarm.join(index, *(other for other in range(self.bootstraps) if other != index))
 
     def vanish(self, index: int) -> tuple[Contact, ...]:
         """Cut a node's power, and return the peers saved on its disk."""
         node = self.nodes[index]
         known = node.core.status(self.world.now).known
-        node.alive = False
+        node.halt()
         self.network.stop(node, silent=True)
         return known
 
-    def run(self, seconds: float) -> None:
-        """Advance virtual time."""
-        self.world.run(self.world.now + seconds)
-
-    def reported(self, by: int, kind: fx.ReportKind, peer: PeerId | None, text: str) -> None:
-        """Handle a report from a core."""
-        self.counts[kind.name] += 1
-        if kind is fx.ReportKind.LEFT and text == SILENCE and peer is not None:
-            self.deaths.append(self._death(by, self._number[peer]))
-
-    def _death(self, by: int, peer: int) -> Death:
-        now = self.world.now
-        node = self.nodes[peer]
-        paused = now < node.paused_until
+    def record_death(self, by: int, peer: int) -> None:
+        is_healthy = self.nodes[peer].alive and not self.nodes[peer].is_paused
         helped = any(
             self.talk(by, neighbor) and self.talk(neighbor, peer)
             for neighbor in self.active(by) - {peer}
         )
-        really = "dead" if not node.alive else "paused" if paused else "healthy"
-        return Death(now, by, peer, really, node.alive and not paused and helped)
+        self.deaths.append(Death(by, peer, is_healthy, is_healthy and helped))
 
     # --- inspection -------------------------------------------------------------------------------
 
     @property
     def living(self) -> list[int]:
         """Nodes that are up."""
-        return [index for index, node in sorted(self.nodes.items()) if node.alive]
+        return [node.number for node in self.swarm.running]
 
     def active(self, index: int) -> set[int]:
         """Return a node's active peers that are up."""
-        peers = (self._number[peer] for peer in self.nodes[index].core._membership.active)
+        peers = (self.swarm.numbers[peer] for peer in self.nodes[index].core._membership.active)
         return {other for other in peers if self.nodes[other].alive}
 
     def edges(self) -> list[tuple[int, int]]:

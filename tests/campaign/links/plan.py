@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from p2pnode.protocols.ledger.settings import SUM_BYTES
-from tests.support.sized_swarm import BYTES_PER_MBIT
+from tests.support.members import BYTES_PER_MBIT
 
 MILLION = 1_000_000
 PARAMETERS = (10 * MILLION, 300 * MILLION)

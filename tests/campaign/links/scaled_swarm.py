@@ -21,9 +21,8 @@ from p2pnode.protocols.wire import merkle
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
 from p2pnode.tasks.task import Task
-from tests.support.learning_swarm import Member
-from tests.support.shaped_swarm import ShapedSwarm
-from tests.support.sized_swarm import BYTES_PER_MBIT, scaled_limits
+from tests.support.members import BYTES_PER_MBIT, Member, scaled_limits
+from tests.support.swarm import Swarm
 
 ROUND_S = 3.0
 STEP_S = 0.95 * ROUND_S / ROUND_STEPS  # The other jobs take the rest of a round.
@@ -52,7 +51,16 @@ def _thinned(step: Callable[[int], float], stride: int) -> Callable[[int], float
     return step_or_skip
 
 
-class ScaledSwarm(ShapedSwarm):
+class _ThinnedMember(Member):
+    def make_jobs(self) -> tuple[SimulatedLedgerJobs, LedgerSettings]:
+        model, settings = self.make_model()
+        step = _thinned(model.local.step, self.swarm.stride)
+        model.local.step = step  # type: ignore[method-assign, assignment]
+        jobs = SimulatedLedgerJobs(self, model, self.disk, lambda steps: steps * STEP_S)
+        return jobs, replace(settings, cycle_s=ROUND_S)
+
+
+class ScaledSwarm(Swarm):
     """Trains in rounds of `ROUND_S`. Advance it only with `run`.
 
     Args:
@@ -75,8 +83,11 @@ class ScaledSwarm(ShapedSwarm):
         self.code = SparseCode(sum(each.numel() for each in make_task(0).model.parameters()))
         self.checkpoint_bytes = SUM_BYTES * self.code.parameters
         self._scale = parameters // self.code.parameters
-        self._stride = stride
-        super().__init__(make_task, size, seed=seed, limits=scaled_limits(parameters, self._scale))
+        self.stride = stride
+        self._limits = scaled_limits(parameters, self._scale)
+        super().__init__(
+            _ThinnedMember(make_task, seed=seed, limits=self._limits) for _ in range(size)
+        )
 
     def set_link(self, number: int, mbit_per_s: float) -> None:
         """Give a member the link that the large model would have. Call this before `start`."""
@@ -86,6 +97,8 @@ class ScaledSwarm(ShapedSwarm):
         frames_s = (len(self.members) - 1) * LAPTOP.frame_bytes_max / bytes_per_s
         patience_s = max(self._limits.ask_patience_s, LAPTOP.ask_patience_s + frames_s)
         self._limits = replace(self._limits, ask_patience_s=patience_s)
+        for member in self.members:
+            member.options["limits"] = self._limits
 
     def pause(self, *numbers: int, is_paused: bool = True) -> None:
         """Stop or resume the training of some members."""
@@ -100,10 +113,3 @@ class ScaledSwarm(ShapedSwarm):
         """Advance the virtual time."""
         with _small_chunks():
             super().run(seconds)
-
-    def _make_jobs(self, member: Member) -> tuple[SimulatedLedgerJobs, LedgerSettings]:
-        model, settings = self._make_model(member)
-        step = _thinned(model.local.step, self._stride)
-        model.local.step = step  # type: ignore[method-assign, assignment]
-        jobs = SimulatedLedgerJobs(member, model, member.disk, lambda steps: steps * STEP_S)
-        return jobs, replace(settings, cycle_s=ROUND_S)

@@ -15,7 +15,7 @@ from itertools import permutations
 from tests.campaign.links.plan import Interval, Plan, Return
 from tests.campaign.links.scaled_swarm import ROUND_S
 from tests.campaign.links.workload import accuracy, make_swarm, reference_of
-from tests.support.sized_swarm import IN_STEP_UPDATES
+from tests.support.members import IN_STEP_UPDATES
 
 CATCH_UP_DOWNLOADS = 2
 RECONNECT_S = 15  # To redial, to confirm a conflict, and to finish a round.

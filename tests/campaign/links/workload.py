@@ -11,8 +11,8 @@ from torch import nn
 from p2pnode.tasks.task import Task
 from tests.campaign.links.plan import PARAMETERS, Workload
 from tests.campaign.links.scaled_swarm import ROUND_S, ScaledSwarm
-from tests.support.learning_swarm import Member
 from tests.support.meetings import classes
+from tests.support.members import Member
 
 HIDDEN = 432  # 32,410 parameters, which almost fill two entries.
 LAPTOP_CLASSES = 3

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
 
 from p2pnode.node.jobs.bursts import BurstSchedule, Reading
 from p2pnode.protocols.api import events as ev
@@ -18,14 +17,43 @@ from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.samples import Samples
 from tests.campaign.members.plan import PATIENCE_S, Run, Workload
 from tests.campaign.members.workload import VALIDATION_SAMPLES, make_task, sites_of
-from tests.support.learning_swarm import CPU, Member
-from tests.support.shaped_swarm import ShapedSwarm
+from tests.support.members import CPU, Member
+from tests.support.swarm import Swarm
 
 SAVE_S = 10
 DEVICE_SPEEDUP = 8  # So that a few bursts fit into a run.
 
 
-class MemberSwarm(ShapedSwarm):
+class _SiteMember(Member):
+    def make_core(self) -> Core:
+        swarm = self.swarm
+        number = self.number
+        progress = ProgressSettings(
+            name=str(number),
+            plan=swarm.sites[number].plan if swarm.run_kind is Run.PLANNED else 0,
+            patience_s=PATIENCE_S,
+            min_members=swarm.min_members,
+        )
+        return super().make_core(progress, steps=swarm.earlier_steps[number])
+
+    def make_jobs(self) -> tuple[SimulatedLedgerJobs, LedgerSettings]:
+        swarm = self.swarm
+        number = self.number
+        model, settings = self.make_model()
+        model.local.steps = swarm.earlier_steps[number]
+        train = model.train
+
+        def unless_stalled(job: TakeSteps) -> StepsTaken:
+            return model.learner.rounds.report(job) if number in swarm.stalled else train(job)
+
+        def duration_s(steps: int) -> float:
+            return 1.0 if number in swarm.stalled else steps * swarm.step_s(number)
+
+        model.train = unless_stalled  # type: ignore[method-assign]
+        return SimulatedLedgerJobs(self, model, self.disk, duration_s), settings
+
+
+class MemberSwarm(Swarm):
     """Advance it only with `run_second`.
 
     Attributes:
@@ -35,18 +63,15 @@ class MemberSwarm(ShapedSwarm):
     """
 
     def __init__(self, workload: Workload) -> None:
-        super().__init__(partial(make_task, workload), workload.size + 1, seed=workload.seed)
+        task_of = partial(make_task, workload)
+        super().__init__(_SiteMember(task_of, seed=workload.seed) for _ in range(workload.size + 1))
         self.min_members = workload.size
         self.stalled: set[int] = set()
         self.streaming: set[int] = set()
-        self._run = workload.run
-        self._sites = sites_of(workload)
-        self._earlier_steps = [0] * len(self.members)
+        self.run_kind = workload.run
+        self.sites = sites_of(workload)
+        self.earlier_steps = [0] * len(self.members)
         self._bursts = [BurstSchedule() for _ in self.members]
-
-    @property
-    def running(self) -> list[Member]:
-        return [member for member in self.members if member.is_running]
 
     def progress(self, member: Member) -> ProgressStatus:
         status = member.core.status(self.now).of(ProgressStatus)
@@ -55,23 +80,23 @@ class MemberSwarm(ShapedSwarm):
 
     def busy_s(self, number: int) -> float:
         """Return how long a member has trained since it started."""
-        return self[number].model.local.steps * self._step_s(number)
+        return self[number].model.local.steps * self.step_s(number)
 
     def crash(self, *numbers: int) -> None:
         for number in numbers:
-            self._earlier_steps[number] = self[number].model.local.steps
+            self.earlier_steps[number] = self[number].model.local.steps
         self.stop(*numbers)
 
     def forget_run(self, number: int) -> None:
         """Make a stopped member start as in a run that is new to it."""
         self[number].disk = SimulatedDisk()
-        self._earlier_steps[number] = 0
+        self.earlier_steps[number] = 0
 
     def run_second(self) -> None:
         for member in self.running:
             if not round(self.now) % SAVE_S:
                 self.post(member.number, ev.SaveRequested())
-            if self._run is Run.DEVICES:
+            if self.run_kind is Run.DEVICES:
                 self._schedule_bursts(member)
         self.run(1)
 
@@ -93,30 +118,5 @@ class MemberSwarm(ShapedSwarm):
             bursts.record(reading, self.now)
         self.post(number, ev.Pause(not bursts.is_training, ev.PauseReason.IDLE))
 
-    def _step_s(self, number: int) -> float:
-        return self._sites[number].step_s / (DEVICE_SPEEDUP if self._run is Run.DEVICES else 1)
-
-    def _make_core(self, member: Member, *modes: object, **options: Any) -> Core:
-        number = member.number
-        progress = ProgressSettings(
-            name=str(number),
-            plan=self._sites[number].plan if self._run is Run.PLANNED else 0,
-            patience_s=PATIENCE_S,
-            min_members=self.min_members,
-        )
-        return super()._make_core(member, *modes, progress, steps=self._earlier_steps[number])
-
-    def _make_jobs(self, member: Member) -> tuple[SimulatedLedgerJobs, LedgerSettings]:
-        number = member.number
-        model, settings = self._make_model(member)
-        model.local.steps = self._earlier_steps[number]
-        train = model.train
-
-        def unless_stalled(job: TakeSteps) -> StepsTaken:
-            return model.learner.rounds.report(job) if number in self.stalled else train(job)
-
-        def duration_s(steps: int) -> float:
-            return 1.0 if number in self.stalled else steps * self._step_s(number)
-
-        model.train = unless_stalled  # type: ignore[method-assign]
-        return SimulatedLedgerJobs(member, model, member.disk, duration_s), settings
+    def step_s(self, number: int) -> float:
+        return self.sites[number].step_s / (DEVICE_SPEEDUP if self.run_kind is Run.DEVICES else 1)

@@ -19,7 +19,8 @@ from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard, Task
 from tests.support.core import ledger_mode, log_of
 from tests.support.meetings import LIMITS, classes
-from tests.support.shaped_swarm import ShapedSwarm
+from tests.support.members import learning_swarm
+from tests.support.swarm import Swarm
 
 HONEST = (0, 1, 2)
 OTHER = 3
@@ -28,23 +29,23 @@ FIRST_CLASS_BIAS = -10
 
 def make_swarm(
     schedule: Callable[[int], float] | None = None, *, ledger_bytes_max: int = 1 << 14
-) -> ShapedSwarm:
+) -> Swarm:
     def make_task(number: int) -> Task:
         if number == OTHER:
             return classes(0, 2)
         return dataclasses.replace(digits(Shard(number, 3, 0, None)), schedule=schedule)
 
     limits = dataclasses.replace(LIMITS, ledger_bytes_max=ledger_bytes_max)
-    return ShapedSwarm(make_task, 4, limits=limits)
+    return learning_swarm(make_task, 4, limits=limits)
 
 
-def pause(swarm: ShapedSwarm, *numbers: int, paused: bool = True) -> None:
+def pause(swarm: Swarm, *numbers: int, paused: bool = True) -> None:
     for number in numbers:
         swarm.post(number, ev.Pause(paused))
     swarm.run(2)
 
 
-def forge(swarm: ShapedSwarm, *, bias: float, authors: Sequence[int], count: int) -> None:
+def forge(swarm: Swarm, *, bias: float, authors: Sequence[int], count: int) -> None:
     """Offer the swarm's sum with a bias toward one class, and with invented entries."""
     ledger = ledger_mode(swarm[0].core).ledger
     claims = [PrefixHash(log_of(each, 1 + int(swarm.now)), count, bytes(32)) for each in authors]
@@ -112,7 +113,8 @@ def test_paused_member_adopts_a_worse_checkpoint_and_serves_its_better_model() -
         jobs.append(job)
         return job
 
-    swarm.change_job = record
+    for member in swarm.members:
+        member.change_job = record
     swarm.heal()
     swarm.run_until(lambda: swarm[0].status.adoptions)
     swarm.run_rounds(5, OTHER)
@@ -125,7 +127,7 @@ def test_paused_member_adopts_a_worse_checkpoint_and_serves_its_better_model() -
     assert swarm[0].score() > accuracy - 0.03
 
 
-def meet_laptop(reason: ev.PauseReason) -> tuple[ShapedSwarm, float, list[float]]:
+def meet_laptop(reason: ev.PauseReason) -> tuple[Swarm, float, list[float]]:
     """Return the swarm, and the first member's accuracy before and while the laptop trains."""
     swarm = make_swarm()
     swarm.start(0, 1)
@@ -176,7 +178,7 @@ def test_idle_members_with_disjoint_classes_do_not_wake_each_other_forever(seed:
         optimizer = partial(torch.optim.Adam, lr=0.003)
         return dataclasses.replace(classes(3 * number, 3 * number + 2), optimizer=optimizer)
 
-    swarm = ShapedSwarm(make_task, 3, seed=seed, limits=LIMITS)
+    swarm = learning_swarm(make_task, 3, seed=seed, limits=LIMITS)
     swarm.start(0, 1, 2)
     swarm.run_rounds(40)
     for number in range(3):

@@ -18,7 +18,6 @@ from p2pnode.simulations.environment.disk import pack_ledger_checkpoint
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard, Task
 from tests.support.core import identity, log_of
-from tests.support.learning_swarm import LearningSwarm, Member
 from tests.support.meetings import (
     DIGITS_PARAMETERS,
     HALVES,
@@ -30,6 +29,7 @@ from tests.support.meetings import (
     without_keep,
     worst_errors,
 )
+from tests.support.members import Member, learning_swarm
 
 
 @pytest.mark.quality
@@ -64,7 +64,8 @@ def test_work_of_the_half_that_yields_is_kept_without_further_learning(is_kept: 
     for seed in range(4):  # The balance between the halves varies widely.
         halves = Halves(seed=seed)
         if not is_kept:
-            halves.swarm.change_job = without_keep
+            for member in halves.swarm.members:
+                member.change_job = without_keep
         halves.train_apart(20)
         halves.stopped = range(4)
         halves.swarm.heal()
@@ -90,7 +91,7 @@ def test_late_meeting_does_not_add_up_the_progress(apart: int) -> None:
 @pytest.mark.quality
 def test_source_of_an_adoption_keeps_publishing_and_accuses_nobody() -> None:
     """Regression test: it waited for its entries to arrive, and then ignored the other member."""
-    swarm = LearningSwarm(lambda number: classes(5 * number, 5 * number + 4), 2, limits=LIMITS)
+    swarm = learning_swarm(lambda number: classes(5 * number, 5 * number + 4), 2, limits=LIMITS)
     swarm.partition([0], [1])
     swarm.start(0, 1)
     swarm.run_rounds(15)
@@ -110,7 +111,7 @@ class Attack:
         def make_task(number: int) -> Task:
             return digits(Shard(number % honest, honest, 0, None))
 
-        self.swarm = LearningSwarm(make_task, honest + names, mode=mode, limits=LIMITS)
+        self.swarm = learning_swarm(make_task, honest + names, mode=mode, limits=LIMITS)
         self.victims = self.swarm.members[:honest]
         self.attackers = self.swarm.members[honest:]
         self.swarm.start(*range(honest))

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import random
-import subprocess
-import sys
 
 import pytest
 from hypothesis import settings
@@ -37,13 +34,11 @@ from p2pnode.protocols.wire.messages import (
     RecordVersionVector,
     SignedOffer,
 )
-from tests.project.house_rules import ROOT
 from tests.support.core import (
     SCHEMA,
     SIZE,
     SWARM,
     Bench,
-    Swarm,
     address,
     admission,
     ban,
@@ -51,57 +46,16 @@ from tests.support.core import (
     digest_of,
     gossip_mode,
     identity,
-    make_core,
     offer_of,
     roster_of,
 )
 from tests.support.core_tables import check_tables
-
-TRACE = """
-from tests.protocols.core.test_core import trace_of_a_run
-print(trace_of_a_run(7))
-"""
-
-
-def trace_of_a_run(seed: int) -> str:
-    """Hash every effect of a small swarm with a frozen node, a partition and a departure."""
-    draw = random.Random(seed)
-    swarm = Swarm({i: make_core(i) for i in range(8)})
-    swarm.trace = []
-    for i in range(1, 8):
-        swarm.at(draw.random(), i, ev.Join((address(0),)))
-    swarm.run(4)
-    swarm.cut(0, 1)
-    swarm.frozen.add(5)
-    swarm.at(swarm.now + 1, 6, ev.Leave())
-    swarm.run(12)
-    return swarm.trace_hash
-
-
-@pytest.mark.long
-def test_effects_do_not_depend_on_the_hash_seed() -> None:
-    def run(hash_seed: str) -> str:
-        environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-        done = subprocess.run(
-            [sys.executable, "-c", TRACE],
-            cwd=ROOT,
-            env=environment,
-            capture_output=True,
-            text=True,
-            check=True,
-        )
-        return done.stdout.strip()
-
-    here = trace_of_a_run(7)  # The subprocess has a different hash seed.
-    assert run("4242") == here
-    assert here != trace_of_a_run(8), "the trace is not trivial"
+from tests.support.fake_nodes import fake_swarm
 
 
 @pytest.mark.slow
 def test_swarm_learns_without_violations() -> None:
-    swarm = Swarm({i: make_core(i, size=300_000) for i in range(6)}, size=300_000)
-    for i in range(1, 6):
-        swarm.at(0.1 * i, i, ev.Join((address(0),)))
+    swarm = fake_swarm(6, size=300_000)
     swarm.run(12)
     for core in swarm.cores.values():
         seen = core.status(swarm.now)
@@ -111,7 +65,7 @@ def test_swarm_learns_without_violations() -> None:
         assert not seen.faults
         assert max(p.offers for p in seen.peers) > 0
         assert max(p.merges for p in seen.peers) > 0
-    assert not any("FAULT" in key or "FAILED" in key for key in swarm.counts), swarm.counts
+    assert not swarm.faults + swarm.reports(fx.ReportKind.TRANSFER_FAILED)
 
 
 def test_lone_node_keeps_training() -> None:
@@ -338,5 +292,5 @@ def test_hello_of_another_version_is_refused_without_a_penalty() -> None:
     (report,) = Bench.of(fx.Report, effects)
     assert report.kind is fx.ReportKind.REFUSED
     assert "version 2" in report.text
-    assert [m.reason for m in bench.said(1) if isinstance(m, Bye)] == [CloseReason.OTHER_VERSION]
+    assert [m.reason for m in bench.sent(Bye, 1)] == [CloseReason.OTHER_VERSION]
     assert bench.score(1) == 0

@@ -22,7 +22,7 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest
 from p2pnode.protocols.wire.messages import Want
-from tests.support.core import Bench, digest_of, make_core, offer_of
+from tests.support.core import Bench, bench_with, digest_of, make_core, offer_of
 from tests.support.core_tables import check_tables
 
 OFFER = offer_of(1, 5, size=10 * CHUNK_BYTES + 1)
@@ -42,7 +42,7 @@ def test_saved_state_round_trips(memory: SavedState) -> None:
     assert decode_saved_state(encode_saved_state(memory), LAPTOP) == memory
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_largest_saved_state_fits_the_size_limit() -> None:
     signed = offer_of(1, (1 << 53) - 1, size=3000)
     signed = replace(signed, offer=replace(signed.offer, size=LAPTOP.model_bytes_max))
@@ -122,9 +122,7 @@ def merged(bench: Bench, name: object) -> list[Digest]:
 
 
 def test_model_is_not_merged_again_after_a_restart() -> None:
-    bench = Bench()
-    bench.tick()
-    bench.befriend(1, 2)
+    bench = bench_with(1, 2)
     for author in (1, 2):
         bench.say(author, offer_of(author, 5))
         bench.chunk(author, (author, 5))
@@ -134,7 +132,7 @@ def test_model_is_not_merged_again_after_a_restart() -> None:
     bench.befriend(1, 2)
     for sequence in (5, 4):
         bench.say(1, offer_of(1, sequence))
-        assert not [m for m in bench.said(1) if isinstance(m, Want)]
+        assert not bench.sent(Want, 1)
     assert not merged(bench, "b")
     bench.say(1, offer_of(1, 6))
     bench.chunk(1, (1, 6))

@@ -32,7 +32,7 @@ def test_offer_from_non_member_is_ignored_until_its_admission() -> None:
     bench.say(50, Neighbor(urgent=True, newcomer=True))
     bench.say(50, offer_of(50, 1))
     assert (bench.gossip.offers_known, bench.score(50)) == (0, 0)
-    assert not [message for message in bench.said(50) if isinstance(message, Want)]
+    assert not bench.sent(Want, 50)
     bench.say(HONEST, Records(RecordKind.ADMISSION, (admission(50, at=9),), b""))
     bench.say(50, offer_of(50, 1))
     assert Want(digest_of((50, 1)), 0, 1) in bench.said(50)

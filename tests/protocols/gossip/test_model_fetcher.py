@@ -58,7 +58,7 @@ def test_equivocating_author_is_graylisted_and_neither_model_is_merged() -> None
     bench.say(9, offer_of(9, 4, "two"))
     assert bench.score(9) == PENALTY_EQUIVOCATED
     assert fx.Discard(digest_of("one")) in bench.last
-    assert not [m for m in bench.said(9) if isinstance(m, Want)]
+    assert not bench.sent(Want, 9)
     assert not Bench.of(fx.Merge, bench.round("mine"))
     bench.down(9)
     bench.up(9)
@@ -83,7 +83,7 @@ def test_equivocation_is_detected_at_every_fetch_stage(stage: str) -> None:
     assert bench.score(9) == PENALTY_EQUIVOCATED
     if stage == "merging":
         bench.do(ev.Merged(digest_of("m"), 1000, True, (digest_of("one"),)))
-    seen = bench.core.status(bench.now)
+    seen = bench.status
     assert bench.gossip.models_ready == seen.parked == 0
     assert digest_of("two") not in {
         i.digest for m in Bench.of(fx.Merge, bench.round("more")) for i in m.inputs

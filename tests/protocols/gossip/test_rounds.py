@@ -21,14 +21,13 @@ from tests.support.core import (
     SCOPE,
     SIZE,
     Bench,
-    Swarm,
     bench_with,
     digest_of,
     gossip_mode,
     identity,
-    make_core,
     offer_of,
 )
+from tests.support.fake_nodes import fake_swarm
 
 
 def merges(effects: list[fx.Effect]) -> list[fx.Merge]:
@@ -36,11 +35,11 @@ def merges(effects: list[fx.Effect]) -> list[fx.Merge]:
 
 
 def offers(bench: Bench, number: int, effects: list[fx.Effect] | None = None) -> list[Offer]:
-    return [m.offer for m in bench.said(number, effects) if isinstance(m, SignedOffer)]
+    return [m.offer for m in bench.sent(SignedOffer, number, effects)]
 
 
 def wants(bench: Bench, number: int) -> list[Want]:
-    return [m for m in bench.said(number) if isinstance(m, Want)]
+    return bench.sent(Want, number)
 
 
 def receive(bench: Bench, author: int, sequence: int, name: object = None, **more: object) -> None:
@@ -92,7 +91,7 @@ def test_only_the_newest_sequence_number_is_merged() -> None:
 def test_returned_own_offer_is_ignored() -> None:
     bench = bench_with(1)
     bench.round("a")
-    local_offer = [m for m in bench.said(1, bench.all) if isinstance(m, SignedOffer)][-1]
+    local_offer = bench.sent(SignedOffer, 1, bench.all)[-1]
     held = bench.core.status(0).blobs_held
     bench.offer(1, local_offer)
     assert bench.gossip.offers_known == 0
@@ -451,7 +450,7 @@ def test_offers_from_before_the_last_merge_are_fetched_late() -> None:
     bench.do(ev.Merged(digest_of("m"), SIZE, True, (merge.inputs[0].digest,)))
     for after_s, fetches in ((6.0, 0), (2.0, 1)):
         bench.wait(after_s)
-        assert bench.core.status(bench.now).fetches == fetches, (
+        assert bench.status.fetches == fetches, (
             "the next merge is near, and there is no newer offer"
         )
 
@@ -459,27 +458,24 @@ def test_offers_from_before_the_last_merge_are_fetched_late() -> None:
 # --- blobs are held as long as they are needed ----------------------------------------------------
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_hundreds_of_rounds_leak_nothing_and_discard_nothing_twice() -> None:
-    swarm = Swarm({i: make_core(i, contacts=range(3)) for i in range(3)})
+    swarm = fake_swarm(3, contacts=range(3))
     held: Counter[int] = Counter()
-    swarm.trace = []
     swarm.run(180)
     bound = LAPTOP.serve_models_max + LAPTOP.models_ready_max + 2
     merged: Counter[tuple[int, bytes]] = Counter()
-    for _, number, effect in swarm.trace:
+    for _, number, effect in swarm.history:
         if isinstance(effect, fx.Merge):
             merged.update((number, i.digest) for i in effect.inputs)
     for number, core in swarm.cores.items():
         seen = core.status(swarm.now)
-        held[number] = len(swarm.blobs[number])
+        held[number] = len(swarm[number].blobs)
         assert seen.sequence >= 250
         assert gossip_mode(core).status().merges >= 125
         assert seen.blobs_held <= bound
         assert held[number] <= bound + 1, "the core does not own the blob in progress yet"
-        discards = [
-            e.digest for _, i, e in swarm.trace if i == number and isinstance(e, fx.Discard)
-        ]
+        discards = swarm.effects(fx.Discard, number)
         assert len(set(discards)) == len(discards), "models are random, so each is discarded once"
     assert set(merged.values()) == {1}
-    assert not any("PEER_FAULT" in key for key in swarm.counts), swarm.counts
+    assert not swarm.faults

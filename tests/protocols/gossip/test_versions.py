@@ -8,7 +8,6 @@ from random import Random
 import pytest
 
 from p2pnode.protocols.api import effects as fx
-from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.gossip.versions import RAISES_MAX, START_ROOM, MergedVersions
 from p2pnode.protocols.modest.settings import ModestSettings
@@ -16,8 +15,8 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Offer, SignedOffer
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
-from tests.support.core import Bench, address, identity, make_core, offer_of
-from tests.support.ledger_swarm import LedgerSwarm
+from tests.support.core import Bench, bench_with, identity, offer_of
+from tests.support.fake_nodes import fake_swarm
 
 NUMBERS = 40  # The total number that is remembered.
 
@@ -74,36 +73,20 @@ OLD = 1000 << 21
     "mode", [GossipSettings(cycle_s=0.5), ModestSettings(trainers=3)], ids=["models", "modest"]
 )
 def test_others_learn_again_from_a_node_whose_clock_went_back(mode: object) -> None:
-    swarm = LedgerSwarm(
-        {number: make_core(number, modes=(mode,), sequence=NEW) for number in range(3)}, train=True
-    )
-    swarm.trace = []
-    swarm.join()
+    swarm = fake_swarm(3, modes=(mode,), sequence=NEW)
     swarm.run(20)
-    swarm.crash(1)
+    swarm.stop(1)
     swarm.run(1)
-    swarm.stopped.discard(1)
-    swarm.frozen.discard(1)
-    swarm.cores[1] = make_core(1, modes=(mode,), now=swarm.now, sequence=OLD)
-    swarm.learned[1].clear()
-    swarm.trace.clear()
-    swarm.at(swarm.now, 1, ev.Tick())
-    swarm.at(swarm.now + 0.01, 1, ev.Join((address(0),)))
+    swarm.start(1, sequence=OLD)
+    swarm[1].learned.clear()
     swarm.run(30)
-    merged = {
-        model.digest
-        for _, who, e in swarm.trace
-        if who != 1 and isinstance(e, fx.Merge)
-        for model in e.inputs
-    }
-    assert merged & swarm.learned[1]
-    assert swarm.cores[1].status(swarm.now).sequence > NEW
+    merged = {model.digest for merge in swarm.effects(fx.Merge, 0, 2) for model in merge.inputs}
+    assert merged & swarm[1].learned
+    assert swarm[1].core.status(swarm.now).sequence > NEW
 
 
 def test_outdated_author_is_notified_once() -> None:
-    bench = Bench()
-    bench.tick()
-    bench.befriend(1)
+    bench = bench_with(1)
     newest = offer_of(1, 9)
     bench.say(1, newest)
     bench.chunk(1, (1, 9))
@@ -114,9 +97,7 @@ def test_outdated_author_is_notified_once() -> None:
 
 
 def test_sequence_is_raised_only_by_newer_own_offers_and_only_a_few_times() -> None:
-    bench = Bench(sequence=NEW)
-    bench.tick()
-    bench.befriend(1, 2)
+    bench = bench_with(1, 2, sequence=NEW)
     bench.say(1, offer_of(0, OLD))
     assert bench.core.status(0).sequence == NEW, "a replayed offer is ignored"
     bench.say(2, replace(offer_of(0, 2 * NEW), signature=bytes(64)))

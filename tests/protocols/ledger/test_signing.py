@@ -12,30 +12,14 @@ from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.settings import SparseSettings, adapt_limits
-from p2pnode.protocols.replication.messages import (
-    PATH_HASHES_MAX,
-    BatchesKind,
-    SignedBatches,
-)
+from p2pnode.protocols.replication.messages import PATH_HASHES_MAX, BatchesKind, SignedBatches
 from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX, SLICE, SparseCode, UpdateHeader
 from p2pnode.protocols.wire.codec import decode, encode
-from p2pnode.protocols.wire.entries import (
-    PATH_HASH_BYTES,
-    SignedBatch,
-)
+from p2pnode.protocols.wire.entries import PATH_HASH_BYTES, SignedBatch
 from p2pnode.protocols.wire.identity import Identity, verify
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP, Limits
-from tests.support.ledger_swarm import sparse_entry
-from tests.support.ledgers import (
-    ALICE,
-    BOB,
-    ME,
-    SCOPE,
-    decoded,
-    fault,
-    forged,
-    identity,
-)
+from tests.support.fake_ledgers import sparse_entry
+from tests.support.ledgers import ALICE, BOB, ME, SCOPE, decoded, fault, forged, identity
 
 WIDE = SparseCode(37 * SLICE)
 WIDE_LIMITS = adapt_limits(WIDE, LAPTOP)

@@ -76,35 +76,30 @@ def test_only_requested_pongs_are_measured_even_if_late() -> None:
     bench = Bench()
     bench.befriend(1)
     bench.tick(MEASURE_S)
-    (first,) = [m for m in bench.said(1) if isinstance(m, Ping)]
+    (first,) = bench.sent(Ping, 1)
     bench.say(1, Pong(first.token ^ 1), after=0.5)
-    assert bench.core.status(bench.now).peers[0].round_trip_s is None
+    assert bench.status.peers[0].round_trip_s is None
     bench.wait(LAPTOP.ping_interval_s + PING_TIMEOUT_S)
     bench.say(1, Pong(first.token))
-    assert bench.core.status(bench.now).peers[0].round_trip_s == pytest.approx(
-        bench.now - MEASURE_S
-    )
+    assert bench.status.peers[0].round_trip_s == pytest.approx(bench.now - MEASURE_S)
     bench.say(1, Pong(first.token), after=9.0)
-    assert (bench.core.status(bench.now).peers[0].round_trip_s or 99.0) < 12, (
-        "nothing is measured twice"
-    )
+    assert (bench.status.peers[0].round_trip_s or 99.0) < 12, "nothing is measured twice"
 
 
 def test_round_trip_estimate_survives_a_reconnect() -> None:
     bench = Bench()
     bench.befriend(1)
     bench.tick(MEASURE_S)
-    (ping,) = [m for m in bench.said(1) if isinstance(m, Ping)]
+    (ping,) = bench.sent(Ping, 1)
     bench.say(1, Pong(ping.token), after=0.2)
     bench.down(1)
     bench.befriend(1)
     known = bench.core._membership.failure_detector.round_trips.get(identity(1).peer)
-    assert known is not None
     assert known.smoothed_s == pytest.approx(0.2)
-    assert bench.core.status(bench.now).peers[0].round_trip_s == pytest.approx(0.2)
-    assert not [
-        m for m in bench.said(1, bench.wait(LAPTOP.ping_interval_s - 0.1)) if isinstance(m, Ping)
-    ], "no immediate ping is needed"
+    assert bench.status.peers[0].round_trip_s == pytest.approx(0.2)
+    assert not bench.sent(Ping, 1, bench.wait(LAPTOP.ping_interval_s - 0.1)), (
+        "no immediate ping is needed"
+    )
 
 
 def test_suspended_time_does_not_count_as_silence() -> None:
@@ -113,7 +108,7 @@ def test_suspended_time_does_not_count_as_silence() -> None:
     bench.wait(LAPTOP.ping_interval_s + 0.1)
     bench.tick(3600.0)
     assert len(bench.active) == 2, "the ping went unanswered only while this node was suspended"
-    health = bench.core.status(bench.now).health
+    health = bench.status.health
     assert health > 0
     bench.wait(1000.0)
     assert bench.active == set(), "the peers have now had time to answer"
@@ -299,7 +294,7 @@ def test_indirect_pings_would_keep_useless_links(shape: str) -> None:
     overlay.run(120)
     saved = [death for death in overlay.deaths if death.others_reach]
     assert overlay.deaths, "the failure is detected"
-    assert all(death.really == "healthy" for death in overlay.deaths)
+    assert all(death.is_healthy for death in overlay.deaths)
     assert not any(overlay.talk(death.by, death.peer) for death in overlay.deaths)
     assert bool(saved) == (shape == "bridge"), "no indirect answer arrives over a one-way link"
     lift()

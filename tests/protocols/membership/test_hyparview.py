@@ -12,7 +12,7 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.links import PENALTY_DUPLICATE
-from p2pnode.protocols.core.core import HELLO_S_MAX, Core
+from p2pnode.protocols.core.core import HELLO_S_MAX
 from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.membership.dial_backoff import DialBackoff
 from p2pnode.protocols.membership.failure_detector import (
@@ -36,8 +36,10 @@ from p2pnode.protocols.wire.messages import (
     Pong,
     Shuffle,
 )
-from tests.support.core import SCHEMA, SWARM, Bench, Swarm, address, contact, identity, make_core
+from tests.support.core import SCHEMA, SWARM, Bench, address, contact, identity
 from tests.support.core_tables import check_tables
+from tests.support.fake_nodes import FakeNode, fake_swarm
+from tests.support.swarm import Swarm
 
 
 def dials(effects: list[fx.Effect]) -> list[fx.Dial]:
@@ -51,12 +53,11 @@ def hung_up(effects: list[fx.Effect]) -> set[bytes]:
 def overlay(swarm: Swarm) -> nx.DiGraph:
     """Return the graph of active views among the nodes that are not frozen."""
     graph = nx.DiGraph()
-    number = {identity(i).peer: i for i in swarm.cores}
     for i, core in swarm.cores.items():
         if i not in swarm.frozen:
             graph.add_node(i)
             active = (p.peer for p in core.status(swarm.now).peers if p.active)
-            graph.add_edges_from((i, number[peer]) for peer in active)
+            graph.add_edges_from((i, swarm.numbers[peer]) for peer in active)
     graph.remove_nodes_from(swarm.frozen)
     return graph
 
@@ -131,7 +132,7 @@ def test_concurrent_shuffles_are_accepted_and_unsolicited_replies_are_limited() 
     for number in range(7, 11):
         bench.say(1, Shuffle((contact(number),), reply=True))
     assert bench.score(1) == 0
-    known = {known_peer.peer for known_peer in bench.core.status(bench.now).known}
+    known = {known_peer.peer for known_peer in bench.status.known}
     assert [identity(number).peer in known for number in range(7, 11)] == [
         True,
         True,
@@ -180,7 +181,7 @@ def test_shuffles_with_new_peers_are_limited_on_slow_links(trip_s: float, asked:
     bench = Bench()
     bench.befriend(1)
     bench.tick(LAPTOP.ping_interval_s)
-    (ping,) = [message for message in bench.said(1) if isinstance(message, Ping)]
+    (ping,) = bench.sent(Ping, 1)
     bench.wait(trip_s)
     bench.say(1, Pong(ping.token))
     before = len(bench.all)
@@ -192,8 +193,7 @@ def test_shuffles_with_new_peers_are_limited_on_slow_links(trip_s: float, asked:
             [
                 message
                 for number in (2, 3)
-                for message in bench.said(number, bench.all[before:])
-                if isinstance(message, Shuffle)
+                for message in bench.sent(Shuffle, number, bench.all[before:])
             ]
         )
         == asked
@@ -215,7 +215,7 @@ def test_address_change_reaches_active_peers() -> None:
     moved = Contact(identity(1).peer, ("/ip4/192.0.2.1/tcp/1",))
     bench.say(1, Shuffle((moved,), reply=True))
     assert bench.score(1) == 0
-    assert moved in bench.core.status(bench.now).known
+    assert moved in bench.status.known
 
 
 def test_reported_address_does_not_replace_a_working_one() -> None:
@@ -224,7 +224,7 @@ def test_reported_address_does_not_replace_a_working_one() -> None:
     lie = Contact(identity(5).peer, ("/ip4/6.6.6.6/tcp/6",))
     bench.say(1, Shuffle((lie,), reply=False))
     bench.say(1, ForwardJoin(lie, 3))
-    assert contact(5) in bench.core.status(bench.now).known
+    assert contact(5) in bench.status.known
 
 
 def test_forwarded_joins_stay_within_peers_rate_limits() -> None:
@@ -249,13 +249,13 @@ def test_health_recovers_without_pings_on_busy_links() -> None:
     for _ in range(20):
         bench.tick(max(0.0, bench.core.deadline - bench.now) + 2 * LATE_TICK_S)
         bench.say(1, Pong(1))
-    slow = bench.core.status(bench.now).health
+    slow = bench.status.health
     assert slow > 3, "late timers indicate a slow node"
     for _ in range(800):
         bench.say(1, Pong(1), after=0.5)
         if bench.core.deadline <= bench.now:
             bench.tick()
-    assert bench.core.status(bench.now).health == 0
+    assert bench.status.health == 0
 
 
 def test_silent_peer_is_pinged_evicted_and_replaced() -> None:
@@ -270,7 +270,7 @@ def test_silent_peer_is_pinged_evicted_and_replaced() -> None:
             bench.say(number, Ping(1))
     bound = MEASURE_S + PING_TIMEOUT_S * PING_RETRIES_MAX + SUSPECT_S
     assert bench.now <= bound + 0.01, "other peers answered, so this node is healthy"
-    assert len([m for m in bench.said(1, effects) if isinstance(m, Ping)]) == PING_RETRIES_MAX + 1
+    assert len(bench.sent(Ping, 1, effects)) == PING_RETRIES_MAX + 1
     assert dials(bench.all) == [fx.Dial(identity(6).peer, (address(6),))]
 
 
@@ -294,10 +294,10 @@ def test_any_frame_is_a_sign_of_life_and_a_pong_gives_a_round_trip_time() -> Non
     bench = Bench()
     bench.befriend(1)
     bench.tick(LAPTOP.ping_interval_s)
-    (ping,) = [m for m in bench.said(1) if isinstance(m, Ping)]
+    (ping,) = bench.sent(Ping, 1)
     bench.say(1, Pong(ping.token + 1), after=1.0)
     bench.say(1, Pong(ping.token), after=1.0)
-    (peer,) = bench.core.status(bench.now).peers
+    (peer,) = bench.status.peers
     assert peer.round_trip_s == pytest.approx(2.0)
     bench.tick(LAPTOP.ping_interval_s)
     bench.say(1, Ping(5), after=1.0)
@@ -315,7 +315,7 @@ def test_bye_closes_the_link_and_sets_the_backoff(reason: CloseReason) -> None:
     assert identity(1).peer not in bench.active
     reports = [r.kind for r in Bench.of(fx.Report, effects)]
     assert (fx.ReportKind.REFUSED in reports) == (reason in (*REFUSALS, CloseReason.FAULT))
-    known = contact(1) in bench.core.status(bench.now).known
+    known = contact(1) in bench.status.known
     assert known == (reason not in (*REFUSALS, CloseReason.LEAVING))
     assert not bench.say(1, Ping(1)), "a closing link is ignored"
     assert not dials(bench.down(1)), "other contacts are dialed first"
@@ -323,34 +323,21 @@ def test_bye_closes_the_link_and_sets_the_backoff(reason: CloseReason) -> None:
 
 @pytest.mark.parametrize(("swarm", "schema"), [("another", SCHEMA), (SWARM, b"another schema!!")])
 def test_nodes_of_different_swarms_refuse_each_other_once(swarm: str, schema: bytes) -> None:
-    cores = {0: make_core(0), 1: make_core(1, swarm=swarm, schema=schema)}
-    world = Swarm(cores)
-    world.at(0.0, 1, ev.Join((address(0),)))
-    world.trace = []
+    world = Swarm.started([FakeNode(), FakeNode(swarm=swarm, schema=schema)])
     world.run(LAPTOP.refused_s - 1)
-    for number in cores:
-        reports = [
-            e
-            for _, i, e in world.trace
-            if i == number and isinstance(e, fx.Report) and e.kind is fx.ReportKind.REFUSED
-        ]
+    for number in (0, 1):
+        reports = world.reports(fx.ReportKind.REFUSED, number)
         assert len(reports) == 1, "each side reports the refusal once"
-    assert world.counts["Dial"] == 1
+    assert len(world.effects(fx.Dial)) == 1
     world.run(LAPTOP.redial_s_max)
-    assert world.counts["Dial"] == 2, "the backoff expires, since users fix their configs"
+    assert len(world.effects(fx.Dial)) == 2, "the backoff expires, since users fix their configs"
 
 
 def test_encoding_mismatch_is_reported_on_both_sides() -> None:
     """The digests in the hello suffice to identify the cause."""
-    world = Swarm({0: make_core(0), 1: make_core(1, schema=with_encoding(SCHEMA, "bf16"))})
-    world.at(0.0, 1, ev.Join((address(0),)))
-    world.trace = []
+    world = Swarm.started([FakeNode(), FakeNode(schema=with_encoding(SCHEMA, "bf16"))])
     world.run(10)
-    reported = {
-        i: e.text
-        for _, i, e in world.trace
-        if isinstance(e, fx.Report) and e.kind is fx.ReportKind.REFUSED
-    }
+    reported = [world.reports(fx.ReportKind.REFUSED, number)[-1].text for number in (0, 1)]
     assert "'bf16', ours is 'plain'; set the same `encoding`" in reported[0]
     assert "'plain', ours is 'bf16'; set the same `encoding`" in reported[1]
 
@@ -430,7 +417,7 @@ def test_full_view_declines_all_but_urgent_requests() -> None:
     bench.open(6)
     bench.say(6, Neighbor(urgent=False, newcomer=False))
     assert [m for m in bench.said(6) if not isinstance(m, Shuffle)] == [NeighborReply(False)]
-    assert any(isinstance(m, Shuffle) for m in bench.said(6)), "the refusal includes other contacts"
+    assert bench.sent(Shuffle, 6), "the refusal includes other contacts"
     effects = bench.say(6, Neighbor(urgent=True, newcomer=False))
     assert NeighborReply(True) in bench.said(6)
     assert len(bench.active) == 5
@@ -460,17 +447,8 @@ def test_idle_links_are_closed() -> None:
 # --- many cores -----------------------------------------------------------------------------------
 
 
-def newcomers(count: int, train: bool = False) -> Swarm:
-    """Return a swarm in which node 0 is every node's only seed."""
-    cores: dict[int, Core] = {i: make_core(i) for i in range(count)}
-    swarm = Swarm(cores, train=train)
-    for i in range(1, count):
-        swarm.at(0.05 * i, i, ev.Join((address(0),)))
-    return swarm
-
-
 def test_one_contact_suffices_to_join_and_dead_peers_are_replaced() -> None:
-    swarm = newcomers(14)
+    swarm = fake_swarm(14, train_s=None)
     swarm.run(60)
     graph = overlay(swarm)
     assert min(degree for _, degree in graph.out_degree()) >= 1
@@ -482,7 +460,7 @@ def test_one_contact_suffices_to_join_and_dead_peers_are_replaced() -> None:
     graph = overlay(swarm)
     frozen = {identity(i).peer for i in swarm.frozen}
     for i in graph:
-        assert not frozen & {p.peer for p in swarm.cores[i].status(swarm.now).peers if p.active}, (
+        assert not frozen & {p.peer for p in swarm[i].core.status(swarm.now).peers if p.active}, (
             "frozen nodes are detected"
         )
     assert nx.is_weakly_connected(graph)
@@ -490,7 +468,7 @@ def test_one_contact_suffices_to_join_and_dead_peers_are_replaced() -> None:
 
 
 def test_node_reconnects_after_losing_all_peers() -> None:
-    swarm = newcomers(8)
+    swarm = fake_swarm(8, train_s=None)
     swarm.run(30)
     for other in range(1, 8):
         swarm.cut(0, other)
@@ -499,13 +477,13 @@ def test_node_reconnects_after_losing_all_peers() -> None:
 
 
 def test_simultaneous_dials_yield_one_link() -> None:
-    swarm = Swarm({i: make_core(i, contacts=range(4)) for i in range(4)}, train=False)
+    swarm = fake_swarm(4, contacts=range(4), train_s=None)
     swarm.run(10)
     assert all(
         len([p for p in core.status(swarm.now).peers if p.active]) == 3
         for core in swarm.cores.values()
     )
-    assert not any("PEER_FAULT" in key for key in swarm.counts)
+    assert not swarm.faults
 
 
 def test_leaving_sends_bye_and_nothing_after_it() -> None:

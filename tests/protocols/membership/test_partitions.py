@@ -104,7 +104,7 @@ def links_across_halves(seed: int) -> int:
     return sum((node in half) != (other in half) for node, other in overlay.edges())
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_halves_with_full_views_reconnect() -> None:
     """Neither half has a free slot, so without periodic redials they would stay apart forever."""
     across = [links_across_halves(seed) for seed in range(24)]
@@ -113,7 +113,7 @@ def test_halves_with_full_views_reconnect() -> None:
     )
 
 
-@pytest.mark.parametrize("count", [12, pytest.param(50, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [12, pytest.param(50, marks=pytest.mark.quality)])
 def test_stable_swarm_rarely_dials(count: int) -> None:
     """Regression test: each eviction caused two urgent dials, which evicted two more peers.
 
@@ -121,9 +121,9 @@ def test_stable_swarm_rarely_dials(count: int) -> None:
     """
     overlay = Overlay(count, seed=0)
     overlay.run(SETTLE_S)
-    before = overlay.counts["dials"]
+    before = overlay.dials
     overlay.run(60.0)
-    assert (overlay.counts["dials"] - before) / count / 60.0 <= 0.15
+    assert (overlay.dials - before) / count / 60.0 <= 0.15
     assert overlay.parts() == 1
 
 
@@ -158,11 +158,11 @@ def test_node_with_a_new_address_rejoins_through_saved_contacts() -> None:
     lift = overlay.rules.add(partition(frozenset({*range(5, 10), *range(15, 20)})))
     overlay.run(60)
     for old in range(5, 10):
-        overlay.start(10 + old, overlay.vanish(old), who=old)
+        overlay.start(old, overlay.vanish(old), moved_to=10 + old)
     overlay.run(60)
     lift()
     assert together_s(overlay, 600) <= TOGETHER_S
-    assert overlay.living == [*range(5), *range(15, 20)]
+    assert [node.index for node in overlay.swarm.running] == [*range(5), *range(15, 20)]
     overlay.run(2 * LAPTOP.shuffle_s)
     assert overlay.alone() == []
 
@@ -174,7 +174,7 @@ def test_two_full_overlays_merge_after_one_introduction() -> None:
     )
     overlay.run(SETTLE_S)
     assert overlay.parts() == 2
-    overlay.nodes[3].handle(Join(overlay.contact(12).addresses))
+    overlay.swarm.join(3, 12)
     assert together_s(overlay) <= TOGETHER_S
 
 

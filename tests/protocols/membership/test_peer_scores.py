@@ -16,11 +16,12 @@ from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.gossip.versions import PENALTY_EQUIVOCATED
 from p2pnode.protocols.membership.peer_scores import PENALTY_GRAYLIST, PeerScores
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
-from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.messages import Bye, Hello, Ping
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
-from tests.support.core import Bench, Swarm, identity, make_core
+from tests.support.core import Bench, identity
+from tests.support.fake_nodes import FakeNode
+from tests.support.swarm import Swarm
 
 A = identity(1).peer
 B = identity(2).peer
@@ -175,25 +176,19 @@ def test_inconsistent_limits_are_rejected() -> None:
         Limits(shuffle_passive_max=40)
 
 
-class Stuttering(Swarm):
+class Stuttering(FakeNode):
     """Duplicates two of five frames, with a delay of up to two seconds."""
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self.chance = random.Random(1)
-
-    def _deliver(self, number: int, peer: PeerId, data: bytes) -> None:
-        super()._deliver(number, peer, data)
-        if self.chance.random() < 0.4:
-            self.now, now = self.now + self.chance.uniform(0, 2), self.now
-            super()._deliver(number, peer, data)
-            self.now = now
+    def send(self, receiver: int, data: bytes) -> None:
+        super().send(receiver, data)
+        if self.swarm.draw.random() < 0.4:
+            self.swarm.transmit(self.number, receiver, data, self.swarm.draw.uniform(0, 2))
 
 
 @pytest.mark.long
 def test_duplicated_frames_disconnect_no_peer() -> None:
     """A minute of duplicated traffic earns less than a fifth of the graylist threshold."""
-    swarm = Stuttering({number: make_core(number, contacts=range(4)) for number in range(4)})
+    swarm = Swarm.started(Stuttering(contacts=range(4)) for _ in range(4))
     swarm.run(60)
     worst = max(
         peer.score for core in swarm.cores.values() for peer in core.status(swarm.now).peers

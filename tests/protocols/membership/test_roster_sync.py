@@ -35,7 +35,6 @@ from tests.fuzzer.checked import CheckedSimulation
 from tests.support.core import (
     SWARM_ID,
     Bench,
-    Swarm,
     address,
     admission,
     arrival,
@@ -47,6 +46,8 @@ from tests.support.core import (
     offer_of,
     roster_of,
 )
+from tests.support.fake_nodes import FakeNode
+from tests.support.swarm import Swarm
 
 ADMISSION = RecordKind.ADMISSION
 BAN = RecordKind.BAN
@@ -134,8 +135,8 @@ def test_banned_peer_is_not_accepted_dialed_or_advertised() -> None:
     assert OUT not in {dial.peer for dial in Bench.of(fx.Dial, bench.all)}
     named = [c for m in bench.said(1, bench.all) if isinstance(m, Shuffle) for c in m.contacts]
     assert named
-    assert OUT not in {c.peer for c in (*named, *bench.core.status(bench.now).known)}
-    assert not any(isinstance(m, ForwardJoin) for m in bench.said(1, bench.all))
+    assert OUT not in {c.peer for c in (*named, *bench.status.known)}
+    assert not bench.sent(ForwardJoin, 1, bench.all)
 
 
 def test_nothing_of_a_banned_author_is_merged() -> None:
@@ -242,14 +243,10 @@ def test_uninvited_peer_receives_no_secret_before_its_admission() -> None:
 
 def exchanged(its: Roster, others: Roster) -> list[Records]:
     """Connect nodes 0 and 1, each with its own roster, and return the messages that they sent."""
-    swarm = Swarm({0: make_core(0, roster=its), 1: make_core(1, roster=others)}, train=False)
-    swarm.trace = []
-    swarm.at(0.0, 1, ev.Join((address(0),)))
+    swarm = Swarm.started(FakeNode(roster=roster, train_s=None) for roster in (its, others))
     swarm.run(5)
-    assert not any("FAULT" in key for key in swarm.counts), swarm.counts
-    messages = [
-        decode(effect.data, LAPTOP) for _, _, effect in swarm.trace if isinstance(effect, fx.Send)
-    ]
+    assert not swarm.faults
+    messages = [decode(effect.data, LAPTOP) for effect in swarm.effects(fx.Send)]
     return [message for message in messages if isinstance(message, Records)]
 
 

@@ -50,19 +50,19 @@ from tests.support.core import (
     SCOPE,
     SWARM,
     Bench,
-    Swarm,
     address,
     admission,
     bench_with,
     contact,
     digest_of,
     identity,
-    make_core,
     offer_of,
     roster_of,
 )
 from tests.support.core_tables import check_tables
-from tests.support.ledger_swarm import CODE, some_codes
+from tests.support.fake_ledgers import CODE, some_codes
+from tests.support.fake_nodes import FakeNode
+from tests.support.swarm import Swarm
 
 OURS = b"our run!"
 THEIRS = b"another!"
@@ -84,19 +84,16 @@ def visit(
 
 
 def visitors(bench: Bench) -> tuple[Visitor, ...]:
-    return bench.core.status(bench.now).visitors
+    return bench.status.visitors
 
 
 def swarm_of(*runs: bytes, **options: Any) -> Swarm:
     """Return one member per run id. Each knows only the address of member 0."""
     guests = range(1, len(runs))
-    cores = {
-        number: make_core(number, run=run, roster=roster_of(*guests), **options)
-        for number, run in enumerate(runs)
-    }
-    swarm = Swarm(cores, trace=[])
+    nodes = [FakeNode(run=run, roster=roster_of(*guests), **options) for run in runs]
+    swarm = Swarm.started(nodes, joins=False)
     for number in guests:
-        swarm.at(number, number, ev.Join((address(0),)))
+        swarm.join(number, 0, delay_s=number)
     return swarm
 
 
@@ -117,8 +114,8 @@ def run_settings(schema: bytes = SCHEMA) -> CoreSettings:
 
 
 def enter(swarm: Swarm, number: int, *, schema: bytes = SCHEMA) -> None:
-    swarm.cores[number].enter_run(run_settings(schema), ENTERED, EMPTY_SAVED_STATE, swarm.now)
-    swarm.at(swarm.now, number, ev.Tick())
+    swarm[number].core.enter_run(run_settings(schema), ENTERED, EMPTY_SAVED_STATE, swarm.now)
+    swarm.post(number, ev.Tick())
 
 
 def choosing_pair() -> tuple[Swarm, list[Link]]:
@@ -161,7 +158,7 @@ def test_a_visitor_enters_a_run_only_once() -> None:
     for run in (b"a second", OURS):
         bench.say(1, Hello(swarm_digest(SWARM), SCHEMA, (address(1),), run=run))
 
-    assert bench.core.status(bench.now).faults == {"a third hello": 1}
+    assert bench.status.faults == {"a third hello": 1}
     assert len(visitors(bench)) == 1
 
 
@@ -190,9 +187,9 @@ def test_a_member_that_enters_asks_only_a_few_of_its_links_for_a_slot() -> None:
     bench.core.enter_run(run_settings(), ENTERED, EMPTY_SAVED_STATE, bench.now)
     bench.tick()
 
-    requests = [said for each in members for said in bench.said(each) if isinstance(said, Neighbor)]
+    requests = [said for each in members for said in bench.sent(Neighbor, each)]
     assert len(requests) == LAPTOP.active_view_min
-    assert bench.core.status(bench.now).blobs_held == 1
+    assert bench.status.blobs_held == 1
 
 
 def test_a_peer_that_was_graylisted_before_a_restart_does_not_enter_the_run() -> None:
@@ -227,11 +224,11 @@ def record(scope: bytes) -> Message:
     ("mode", "sign", "accepted"),
     [
         (ScalarsSettings(CODE), entries, lambda bench: bench.ledger.status().entries),
-        (GossipSettings(), offer, lambda bench: bench.core.status(bench.now).fetching),
+        (GossipSettings(), offer, lambda bench: bench.status.fetching),
         (
             StatisticsSettings(),
             record,
-            lambda bench: bench.core.status(bench.now).of(StatisticsStatus).records,
+            lambda bench: bench.status.of(StatisticsStatus).records,
         ),
     ],
     ids=["entries", "offer", "record"],
@@ -279,17 +276,17 @@ def test_two_runs_learn_apart_and_find_their_members_through_each_other() -> Non
     runs = (OURS, THEIRS, OURS, THEIRS)
     swarm = swarm_of(*runs, modes=(GossipSettings(), StatisticsSettings()))
     for number in swarm.cores:
-        swarm.at(0.0, number, ev.PublishStatistics(Statistics(5).encode(), at=1))
+        swarm.post(number, ev.PublishStatistics(Statistics(5).encode(), at=1))
     swarm.run(30)
     for number, partner in enumerate((2, 3, 0, 1)):
-        status = swarm.cores[number].status(swarm.now)
+        status = swarm[number].core.status(swarm.now)
         assert [link.peer for link in status.peers if link.active] == [identity(partner).peer]
         assert status.faults == {}
 
     run_of = {identity(number).peer: run for number, run in enumerate(runs)}
     crossed = set()
     merged = set()
-    for _, number, effect in swarm.trace or ():
+    for _, number, effect in swarm.history:
         if isinstance(effect, fx.Merge):
             merged.add(number)
         elif isinstance(effect, fx.Send) and run_of[effect.peer] != runs[number]:
@@ -303,9 +300,9 @@ def test_two_runs_learn_apart_and_find_their_members_through_each_other() -> Non
 @pytest.mark.parametrize("banned_at", [5.0, 100.0])
 def test_a_ban_reaches_another_run(banned_at: float) -> None:
     swarm = swarm_of(OURS, THEIRS, THEIRS, modes=())
-    swarm.at(banned_at, 0, ev.BanPeer(identity(2).peer, bytes(32)))
+    swarm.post(0, ev.BanPeer(identity(2).peer, bytes(32)), delay_s=banned_at)
     swarm.run(banned_at + 2 * LAPTOP.redial_s_max)
-    status = swarm.cores[1].status(swarm.now)
+    status = swarm[1].core.status(swarm.now)
     assert status.banned == (identity(2).peer,)
     assert status.active_count == 0
 
@@ -318,10 +315,10 @@ def test_members_with_other_models_exchange_notices() -> None:
     schema = b"a changed schema"
     visit(bench, 1, None, schema)
     assert RunNotice(run=OURS) in bench.said(1)
-    assert bench.core.status(bench.now).greeting_count == 1
+    assert bench.status.greeting_count == 1
     bench.say(1, CHOOSING)
     assert visitors(bench) == (Visitor(peer=identity(1).peer, notice=CHOOSING, schema=schema),)
-    assert bench.core.status(bench.now).greeting_count == 0
+    assert bench.status.greeting_count == 0
     changed = RunNotice(RunStage.STARTING, OURS, "fold-2")
     assert bench.said(1, bench.do(ev.RunChanged(changed))) == [changed]
 
@@ -332,7 +329,7 @@ def test_a_non_member_neither_learns_nor_supplies_notices_and_contacts() -> None
     bench.say(7, Shuffle((contact(8),), reply=False))
     bench.do(ev.RunChanged(CHOOSING))
     assert visitors(bench) == ()
-    assert bench.core.status(bench.now).passive_count == 0
+    assert bench.status.passive_count == 0
     assert bench.of(fx.Hangup, bench.wait(HELLO_S_MAX))
     assert not {RunNotice, Shuffle} & set(map(type, bench.said(7, bench.all)))
 
@@ -374,7 +371,7 @@ def test_a_silent_visitor_expires(stage: RunStage, notice: RunNotice | None, kep
 def test_members_that_wait_keep_their_link() -> None:
     swarm = swarm_of(OURS, THEIRS, modes=(), stage=RunStage.CHOOSING)
     swarm.run(3 * SILENCE_S_MAX)
-    assert (swarm.counts["Dial"], swarm.counts["Hangup"]) == (1, 0)
+    assert (len(swarm.effects(fx.Dial)), len(swarm.effects(fx.Hangup))) == (1, 0)
 
 
 def test_an_absent_visitor_is_remembered_for_a_limited_time() -> None:

@@ -9,7 +9,6 @@ import pytest
 import torch
 from hypothesis import assume, event, given, settings
 from hypothesis import strategies as st
-from torch import Tensor
 
 from p2pnode.protocols.encoding.tensors import (
     Model,
@@ -27,43 +26,20 @@ from p2pnode.protocols.merging.comparison import SAMPLE_SIZE, compare, sample
 from p2pnode.protocols.merging.decdiff import DecDiff
 from p2pnode.protocols.merging.mean import Mean
 from p2pnode.protocols.merging.merger import adapt_rule, without_alignment
-from p2pnode.protocols.merging.permutation import (
-    Chain,
-    Order,
-    chain_of,
-    is_permutation_invariant,
-    reordered,
-)
+from p2pnode.protocols.merging.permutation import Chain, Order, is_permutation_invariant
 from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
-from tests.support.merging import refuses
+from tests.support.merging import mixed, near, refuses
 from tests.support.networks import Residual, made, make_forward, mlp, network
 
 examples = settings(deadline=None, max_examples=15)
-State = dict[str, Tensor]
+
+
+def merge(schema: Schema, local: Model, *received: Model) -> Model:
+    return Adaptive().merge(schema, local, 1, [(1, model) for model in received])
 
 
 def agreement(schema: Schema, first: Model, other: Model) -> float:
     return float(compare(schema, [sample(schema, first), sample(schema, other)]).agreement[0, 1])
-
-
-def near(state: State, seed: int, noise: float = 0.02) -> State:
-    """Return a copy with a little noise added to every float."""
-    rng = torch.Generator().manual_seed(seed)
-    floats = [name for name, value in state.items() if value.is_floating_point()]
-    return state | {
-        name: state[name]
-        + noise * torch.randn(state[name].shape, generator=rng, dtype=torch.float64)
-        for name in floats
-    }
-
-
-def mixed(schema: Schema, state: State, seed: int) -> State:
-    """Return a copy with permuted hidden units."""
-    chain = chain_of(schema)
-    rng = torch.Generator().manual_seed(seed)
-    return dict(
-        reordered(chain, state, [torch.randperm(width, generator=rng) for width in chain.widths])
-    )
 
 
 @examples
@@ -98,8 +74,8 @@ def test_permuted_models_converge_to_one_order(kind: int, seed: int, shuffle: in
     other = mixed(schema, local, shuffle)
     # If only a few of many units are swapped, the models agree without alignment.
     assume(agreement(schema, local, other) < MIN_AGREEMENT)
-    ours = Adaptive().merge(schema, local, 1, [(1, other)])
-    remote_result = Adaptive().merge(schema, other, 1, [(1, local)])
+    ours = merge(schema, local, other)
+    remote_result = merge(schema, other, local)
     first = all(
         torch.allclose(ours[name], remote_result[name], rtol=1e-9, atol=1e-9) for name in local
     )
@@ -127,10 +103,7 @@ def test_keeps_local_order_if_ranks_are_close() -> None:
     for seed in range(0, 60, 2):
         here = near(local, seed, 0.005)
         there = near(other, seed + 1, 0.005)
-        assert (
-            agreement(schema, Adaptive().merge(schema, here, 1, [(1, there)]), local)
-            > MIN_AGREEMENT
-        )
+        assert agreement(schema, merge(schema, here, there), local) > MIN_AGREEMENT
         assert (
             agreement(schema, Adaptive().merge(schema, there, 1, [(2, here)]), other)
             > MIN_AGREEMENT
@@ -181,14 +154,8 @@ def test_ignores_blank_model(value: float, layers: str) -> None:
         [stranger, near(local, 3)],
         [stranger, near(stranger, 3)],
     ):
-        merged = Adaptive().merge(
-            schema, local, 1, [(1, model) for model in (blank, *others, blank)]
-        )
-        expected = (
-            Adaptive().merge(schema, local, 1, [(1, model) for model in others])
-            if others
-            else local
-        )
+        merged = merge(schema, local, blank, *others, blank)
+        expected = merge(schema, local, *others) if others else local
         assert all(torch.equal(merged[name], expected[name]) for name in local)
     assert merged["0.weight"].data_ptr() != local["0.weight"].data_ptr()
 
@@ -199,12 +166,8 @@ def test_ignores_negated_model(factor: float) -> None:
     local = state_of(made(mlp(50, 40, 30, 5), 1))
     opposite = {name: factor * value for name, value in near(local, 4).items()}
     for others in ([], [near(local, 3)]):
-        merged = Adaptive().merge(schema, local, 1, [(1, model) for model in (opposite, *others)])
-        expected = (
-            Adaptive().merge(schema, local, 1, [(1, model) for model in others])
-            if others
-            else local
-        )
+        merged = merge(schema, local, opposite, *others)
+        expected = merge(schema, local, *others) if others else local
         assert all(torch.equal(merged[name], expected[name]) for name in local)
 
 
@@ -213,7 +176,7 @@ def test_distant_model_does_not_set_the_scale() -> None:
     local, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
     huge = {name: 10 * value for name, value in stranger.items()}
     for others in ([near(local, 3), huge], [near(local, 3), stranger, huge]):
-        merged = Adaptive().merge(schema, local, 1, [(1, model) for model in others])
+        merged = merge(schema, local, *others)
         for name in ("0.weight", "2.weight"):
             assert float(merged[name].std()) == pytest.approx(float(local[name].std()), rel=0.1)
 
@@ -283,8 +246,8 @@ def test_unrelated_models_converge() -> None:
     for _ in range(60):
         first, other = models
         models = [
-            Adaptive().merge(schema, first, 1, [(1, other)]),
-            Adaptive().merge(schema, other, 1, [(1, first)]),
+            merge(schema, first, other),
+            merge(schema, other, first),
         ]
     assert agreement(schema, models[0], models[1]) > 0.999
     assert all(float(model["0.weight"].var()) == pytest.approx(1, rel=0.3) for model in models)
@@ -299,7 +262,7 @@ def test_refuses_invalid_model_among_distant_ones(bad: float) -> None:
     spoiled = {**other, "2.bias": torch.full_like(other["2.bias"], bad)}
     for models, index in (([stranger, spoiled], 1), ([spoiled, stranger], 0)):
         with refuses(index, tensor="2.bias"):
-            Adaptive().merge(schema, local, 1, [(1, model) for model in models])
+            merge(schema, local, *models)
     with refuses(1, tensor="2.bias", code=ModelFault.WRONG_SHAPE):
         Adaptive().merge(
             schema,

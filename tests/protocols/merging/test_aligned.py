@@ -27,14 +27,9 @@ from p2pnode.protocols.merging.aligned import Aligned, align, match
 from p2pnode.protocols.merging.assignment import STEPS_PER_ROW_MAX, assign
 from p2pnode.protocols.merging.decdiff import DecDiff
 from p2pnode.protocols.merging.mean import Mean
-from p2pnode.protocols.merging.permutation import (
-    NotAChain,
-    chain_of,
-    is_permutation_invariant,
-    reordered,
-)
+from p2pnode.protocols.merging.permutation import NotAChain, chain_of, is_permutation_invariant
 from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
-from tests.support.merging import refuses
+from tests.support.merging import mixed, near, refuses
 from tests.support.networks import Residual, convolutions, made, make_forward, mlp, network
 
 examples = settings(deadline=None, max_examples=20)
@@ -171,10 +166,7 @@ def test_permuted_copy_is_equivalent_and_is_matched_back(
     module, inputs = network(kind, seed)
     schema = schema_of(module)
     local = state_of(module)
-    chain = chain_of(schema)
-    rng = torch.Generator().manual_seed(shuffle)
-    orders = [torch.randperm(width, generator=rng) for width in chain.widths]
-    copy = dict(reordered(chain, local, orders))
+    copy = mixed(schema, local, shuffle)
     expected = make_forward(module, inputs, local)
     assert torch.allclose(
         make_forward(module, inputs, copy),
@@ -199,18 +191,9 @@ def test_result_is_independent_of_received_unit_order(kind: int, seed: int, shuf
     module, _ = network(kind, seed)
     schema = schema_of(module)
     local = state_of(module)
-    rng = torch.Generator().manual_seed(shuffle)
-    floats = [name for name, value in local.items() if value.is_floating_point()]
-    near = local | {
-        name: local[name]
-        + 0.05 * torch.randn(local[name].shape, generator=rng, dtype=torch.float64)
-        for name in floats
-    }
-    chain = chain_of(schema)
-    mixed = dict(
-        reordered(chain, near, [torch.randperm(width, generator=rng) for width in chain.widths])
-    )
-    first, other = (Aligned().merge(schema, local, 1, [(1, model)]) for model in (near, mixed))
+    nearby = near(local, shuffle, noise=0.05)
+    models = (nearby, mixed(schema, nearby, shuffle))
+    first, other = (Aligned().merge(schema, local, 1, [(1, model)]) for model in models)
     assert all(torch.equal(first[name], other[name]) for name in local)
 
 
@@ -257,17 +240,7 @@ def test_refuses_invalid_models(bad: float) -> None:
 def test_half_precision_and_vectors_are_matched() -> None:
     schema = schema_of(made(mlp(4, 9, 6, 2), 1, torch.float16))
     local = state_of(made(mlp(4, 9, 6, 2), 1, torch.float16))
-    chain = chain_of(schema)
-    copy = dict(
-        reordered(
-            chain,
-            local,
-            [
-                torch.randperm(width, generator=torch.Generator().manual_seed(2))
-                for width in chain.widths
-            ],
-        )
-    )
+    copy = mixed(schema, local, 2)
     merged = Aligned(VarianceCorrected()).merge(schema, local, 1, [(1, copy)])
     assert all(torch.equal(merged[name], local[name]) for name in local)
 

@@ -179,7 +179,7 @@ def test_correction_restores_vanishing_variance(count: int) -> None:
     assert put_back == pytest.approx(xavier, rel=0.02)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_scale_holds_for_1000_merges(dtype: torch.dtype) -> None:
     """Any systematic excess compounds: at 1 % the authors' models were NaN after 5,000 merges.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import pytest
 import torch
@@ -30,6 +31,10 @@ LOCAL = state_of(made(mlp(6, 5, 4, 2), 1))
 def shifted(by: float) -> State:
     """Return the local model, shifted by a distance."""
     return {name: value + by for name, value in LOCAL.items()}
+
+
+def merge(models: list[tuple[float, State]], **checks: Any) -> Any:
+    return merge_with_retries(Mean(), SCHEMA, LOCAL, 1.0, models, DistanceWeighting(), **checks)
 
 
 def after(*losses: float) -> ValidationCheck:
@@ -84,7 +89,7 @@ def test_retries_without_the_most_distant_model() -> None:
         return tried[-1] < 0.8
 
     models = [(1.0, shifted(1.0)), (1.0, shifted(1.4)), (1.0, shifted(1.1))]
-    result = merge_with_retries(Mean(), SCHEMA, LOCAL, 1.0, models, DistanceWeighting(), keep=keep)
+    result = merge(models, keep=keep)
     assert (result.kept, result.used, result.harmful, result.faults) == (True, (0, 2), (1,), {})
     assert tried == pytest.approx([3.5 / 4, 2.1 / 3])
 
@@ -93,13 +98,8 @@ def test_retries_are_limited_and_only_a_sole_input_is_blamed() -> None:
     tried: list[State] = []
     for count in (1, 2, 3, 6):
         tried.clear()
-        result = merge_with_retries(
-            Mean(),
-            SCHEMA,
-            LOCAL,
-            1.0,
+        result = merge(
             [(1.0, shifted(at + 1.0)) for at in range(count)],
-            DistanceWeighting(),
             keep=lambda merged: bool(tried.append(merged)),
         )
         assert (result.kept, result.used) == (False, tuple(range(count)))
@@ -115,31 +115,13 @@ def test_retries_with_evaluated_weight_factors() -> None:
         tried.append(float((merged["0.weight"] - LOCAL["0.weight"]).mean()))
         return len(tried) == 2
 
-    result = merge_with_retries(
-        Mean(),
-        SCHEMA,
-        LOCAL,
-        1.0,
-        models,
-        DistanceWeighting(),
-        keep=keep,
-        evaluate=lambda found: [1.0, 0.5, 0.001][: len(found)],
-    )
+    result = merge(models, keep=keep, evaluate=lambda found: [1.0, 0.5, 0.001][: len(found)])
     assert (result.kept, result.used, result.harmful) == (True, (0, 1), (2,))
     assert tried[1] == pytest.approx((1 - 0.5 * 2) / 2.5, abs=1e-6)
 
 
 def test_keeps_nothing_if_all_models_are_harmful() -> None:
-    result = merge_with_retries(
-        Mean(),
-        SCHEMA,
-        LOCAL,
-        1.0,
-        [(1.0, shifted(1.0))],
-        DistanceWeighting(),
-        keep=lambda merged: False,
-        evaluate=lambda found: [0.0],
-    )
+    result = merge([(1.0, shifted(1.0))], keep=lambda merged: False, evaluate=lambda found: [0.0])
     assert (result.kept, result.used, result.harmful) == (False, (0,), (0,))
 
 
@@ -147,30 +129,14 @@ def test_invalid_model_is_excluded_from_every_attempt() -> None:
     spoiled = LOCAL | {"0.bias": torch.full_like(LOCAL["0.bias"], math.nan)}
     models = [(1.0, shifted(1.0)), (1.0, spoiled), (1.0, shifted(0.8))]
     bound = LOCAL["0.bias"].max() + 0.5
-    result = merge_with_retries(
-        Mean(),
-        SCHEMA,
-        LOCAL,
-        1.0,
-        models,
-        DistanceWeighting(),
-        keep=lambda merged: bool(merged["0.bias"].max() < bound),
-    )
+    result = merge(models, keep=lambda merged: bool(merged["0.bias"].max() < bound))
     assert (result.kept, result.used, result.harmful, list(result.faults)) == (
         True,
         (2,),
         (0,),
         [1],
     )
-    nothing = merge_with_retries(
-        Mean(),
-        SCHEMA,
-        LOCAL,
-        1.0,
-        [(1.0, spoiled)],
-        DistanceWeighting(),
-        keep=lambda merged: True,
-    )
+    nothing = merge([(1.0, spoiled)], keep=lambda merged: True)
     assert (nothing.kept, nothing.used, nothing.harmful, list(nothing.faults)) == (
         False,
         (),

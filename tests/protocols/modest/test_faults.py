@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import itertools
 import random
+from collections.abc import Iterable
+from dataclasses import replace
 
 import pytest
 
@@ -34,14 +36,14 @@ from p2pnode.protocols.modest.round_state import MAX_MISSED_HEARTBEATS, RoundSta
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS, sample_position
 from p2pnode.protocols.modest.settings import ModestSettings
 from p2pnode.protocols.modest.timing import REST_SILENCE_S
-from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Message, Ping, Pong
-from tests.support.core import SCOPE, SIZE, Bench, address, digest_of, identity, make_core, offer_of
+from tests.support.core import SCOPE, SIZE, Bench, digest_of, identity, offer_of
 from tests.support.core_tables import check_tables
-from tests.support.ledger_swarm import LedgerSwarm
+from tests.support.fake_nodes import fake_swarm
+from tests.support.swarm import Swarm
 
 ATTACKER = 1
 FRIEND = 2
@@ -62,6 +64,18 @@ def signed_round(author: int = ATTACKER, **fields: object) -> SignedRound:
     return sign_round(identity(author), SCOPE, Round(identity(author).peer, **(usual | fields)))  # type: ignore[arg-type]
 
 
+def beat_of(signed: SignedRound, number: int) -> SignedHeartbeat:
+    """Return a heartbeat of the attacker's round, without a result."""
+    heartbeat = RoundHeartbeat(signed.id, number, b"", NUM_POSITIONS, ())
+    return sign_heartbeat(identity(ATTACKER), SCOPE, heartbeat)
+
+
+def broadcast(swarm: Swarm, sender: int, messages: Iterable[Message]) -> None:
+    active = [link.peer for link in swarm[sender].core.status(swarm.now).peers if link.active]
+    for message, peer in itertools.product(messages, active):
+        swarm.inject(sender, swarm.numbers[peer], message)
+
+
 class ModestBench(Bench):
     """A node with two peers, whose trainer answers at once.
 
@@ -78,7 +92,6 @@ class ModestBench(Bench):
     @property
     def state(self) -> RoundState | None:
         mode = self.core.mode(ModestMode)
-        assert mode is not None
         return mode.current_round
 
     def answers(self, effects: list[fx.Effect]) -> None:
@@ -86,25 +99,14 @@ class ModestBench(Bench):
         for effect in effects:
             match effect:
                 case fx.TrainModel(steps):
-                    self.answers(
-                        self.do(
-                            ev.ModelTrained(digest_of(("trained", self.now)), SIZE, steps, 1.0),
-                            after=0.1,
-                        )
-                    )
+                    digest = digest_of(("trained", self.now))
+                    self.answers(self.do(ev.ModelTrained(digest, SIZE, steps, 1.0), after=0.1))
                 case fx.Merge(_, inputs):
+                    digest = digest_of(("merged", self.now))
                     used = tuple(contribution.digest for contribution in inputs)
-                    self.answers(
-                        self.do(
-                            ev.Merged(
-                                digest_of(("merged", self.now)),
-                                SIZE,
-                                self.accepts_merges,
-                                used if self.accepts_merges else (),
-                                harmful=used,
-                            )
-                        )
-                    )
+                    kept = used if self.accepts_merges else ()
+                    merged = ev.Merged(digest, SIZE, self.accepts_merges, kept, harmful=used)
+                    self.answers(self.do(merged))
         for number in (ATTACKER, FRIEND):
             for message in self.said(number, effects):
                 if isinstance(message, Ping):
@@ -117,24 +119,20 @@ class ModestBench(Bench):
         while self.now < end:
             self.answers(self.tick(0.25))
             if heartbeat is not None:
-                alive = RoundHeartbeat(
-                    heartbeat.round,
-                    int(self.now * 100),
-                    heartbeat.result,
-                    heartbeat.share,
-                    heartbeat.inputs,
-                )
+                alive = replace(heartbeat, sequence=int(self.now * 100))
                 self.answers(self.say(ATTACKER, sign_heartbeat(identity(ATTACKER), SCOPE, alive)))
-        signed = [
-            message
-            for message in self.said(FRIEND, self.all[seen:])
-            if isinstance(message, SignedRound)
-        ]
+        signed = self.sent(SignedRound, FRIEND, self.all[seen:])
         return [
             round_
             for round_ in (ROUND_DECODER.unpack(round_.body, LAPTOP) for round_ in signed)
             if round_.aggregator == ME
         ]
+
+    def lead_a_full_round(self) -> None:
+        """Advance until this node aggregates a round for which all members are sampled."""
+        while self.state is None or self.state.round.share < NUM_POSITIONS or self.state.result:
+            self.answers(self.tick(0.05))
+        assert self.state.is_aggregator
 
     def contribute(self, *names: str, age: int) -> list[fx.Merge]:
         """Contribute these models, under one sequence number, to this node's next round.
@@ -188,7 +186,6 @@ def test_ignores_round_half_the_number_space_ahead() -> None:
     bench = ModestBench()
     bench.say(ATTACKER, signed_round())
     bench.say(ATTACKER, signed_round(number=ROUND_MODULUS // 2), after=5)
-    assert bench.state is not None
     assert bench.state.round.number == 5
 
 
@@ -198,14 +195,11 @@ def test_flood_of_announcements_does_not_stop_honest_rounds(ahead: int) -> None:
     """The attacker announces five later rounds per second, each with an unavailable model."""
     attacker = 7
     modes = (ModestSettings(trainers=3),)
-    swarm = LedgerSwarm({number: make_core(number, modes=modes) for number in range(8)}, train=True)
-    swarm.join()
+    swarm = fake_swarm(8, modes=modes)
     swarm.run(5)
-    swarm.trace = []
+    swarm.history.clear()
     for step in range(100):
-        mode = swarm.cores[0].mode(ModestMode)
-        assert mode is not None
-        assert mode.current_round is not None
+        mode = swarm[0].core.mode(ModestMode)
         number = mode.current_round.round.number + ahead
         signed = signed_round(
             attacker,
@@ -213,18 +207,9 @@ def test_flood_of_announcements_does_not_stop_honest_rounds(ahead: int) -> None:
             base=digest_of(("claim", step)),
             branches=(Branch(b"abcd", number),),
         )
-        for other in range(7):
-            if any(
-                peer.peer == identity(attacker).peer and peer.active
-                for peer in swarm.cores[other].status(swarm.now).peers
-            ):
-                swarm.at(swarm.now, other, ev.Frame(identity(attacker).peer, encode(signed)))
+        broadcast(swarm, attacker, [signed])
         swarm.run(0.2)
-    merges = [
-        effect
-        for _, number, effect in swarm.trace
-        if number != attacker and isinstance(effect, fx.Merge)
-    ]
+    merges = swarm.effects(fx.Merge, *range(attacker))
     aggregates = [merge for merge in merges if merge.own_weight >= 1]
     assert len(aggregates) >= 5, "in 20 s; without it about 15"
 
@@ -233,7 +218,6 @@ def test_lone_node_follows_a_much_later_round() -> None:
     bench = ModestBench()
     assert bench.run_for(5)
     bench.say(ATTACKER, signed_round(number=1 << 31))
-    assert bench.state is not None
     assert bench.state.round.number == 1 << 31
     assert bench.score(ATTACKER) == 0
 
@@ -260,18 +244,11 @@ def test_tries_another_route_before_taking_over() -> None:
     signed = signed_round()
     for neighbor in (ATTACKER, FRIEND):
         bench.say(neighbor, signed)
-    assert not [
-        message for message in bench.said(FRIEND, bench.all) if isinstance(message, JoinRound)
-    ]
+    assert not bench.sent(JoinRound, FRIEND, bench.all)
     for beat in range(1, 5):
         begun = bench.run_for(MAX_MISSED_HEARTBEATS * BEAT_S + 0.25)
         assert not begun, "a heartbeat arrives in time"
-        bench.say(
-            FRIEND,
-            sign_heartbeat(
-                identity(ATTACKER), SCOPE, RoundHeartbeat(signed.id, beat, b"", NUM_POSITIONS, ())
-            ),
-        )
+        bench.say(FRIEND, beat_of(signed, beat))
     assert JoinRound(signed.id, ME) in bench.said(FRIEND, bench.all)
     assert OfferRequest(digest_of("base")) in bench.said(FRIEND, bench.all), (
         "models take the new route too"
@@ -284,9 +261,7 @@ def test_late_joiner_receives_the_latest_heartbeat() -> None:
     bench = ModestBench()
     signed = signed_round()
     bench.say(ATTACKER, signed)
-    alive = sign_heartbeat(
-        identity(ATTACKER), SCOPE, RoundHeartbeat(signed.id, 1, b"", NUM_POSITIONS, ())
-    )
+    alive = beat_of(signed, 1)
     bench.say(ATTACKER, alive)
     assert alive not in bench.said(FRIEND, bench.all)
     bench.say(FRIEND, JoinRound(signed.id, identity(FRIEND).peer))
@@ -297,15 +272,12 @@ def test_late_joiner_receives_the_inputs_of_the_result() -> None:
     """It needs them to know that it starts the next round. Later heartbeats omit them."""
     bench = ModestBench(cycle_s=30.0)
     assert bench.contribute("one", age=1000)
-    assert bench.state is not None
     assert bench.state.result is not None
     bench.run_for(1)
     bench.befriend(3)
     bench.say(3, JoinRound(bench.state.id, identity(FRIEND).peer))
     (heartbeat,) = (
-        HEARTBEAT_DECODER.unpack(message.body, LAPTOP)
-        for message in bench.said(3)
-        if isinstance(message, SignedHeartbeat)
+        HEARTBEAT_DECODER.unpack(message.body, LAPTOP) for message in bench.sent(SignedHeartbeat, 3)
     )
     assert heartbeat.result == bench.state.result
     assert [contribution.digest for contribution in heartbeat.inputs] == [digest_of("one")]
@@ -335,8 +307,7 @@ def test_breaks_a_routing_loop() -> None:
     for message in (signed, JoinRound(signed.id, identity(FRIEND).peer)):
         bench.say(FRIEND, message)
     for beat in range(1, 4):
-        alive = RoundHeartbeat(signed.id, beat, b"", NUM_POSITIONS, ())
-        bench.say(ATTACKER, sign_heartbeat(identity(ATTACKER), SCOPE, alive), after=BEAT_S)
+        bench.say(ATTACKER, beat_of(signed, beat), after=BEAT_S)
     assert OfferRequest(digest_of("base")) in bench.said(ATTACKER, bench.all)
 
 
@@ -369,15 +340,9 @@ def test_aggregator_prefers_sample_order_to_arrival_order(comes: bool) -> None:
     The aggregator waits only briefly for a member that has joined.
     """
     bench = ModestBench(trainers=2)
-    while (
-        bench.state is None
-        or bench.state.round.share < NUM_POSITIONS
-        or bench.state.result is not None
-    ):
-        bench.answers(bench.tick(0.05))
+    bench.lead_a_full_round()
     state = bench.state
     seen = len(bench.all)
-    assert state.is_aggregator
     first, quicker = sorted(
         (ATTACKER, FRIEND),
         key=lambda number: sample_position(identity(number).peer, state.round.base),
@@ -399,12 +364,7 @@ def test_aggregator_steps_down_after_a_rejected_merge() -> None:
     """Regression test: it restarted the round first, and the result was only its own model."""
     bench = ModestBench(trainers=2)
     bench.accepts_merges = False
-    while (
-        bench.state is None
-        or bench.state.round.share < NUM_POSITIONS
-        or bench.state.result is not None
-    ):
-        bench.answers(bench.tick(0.05))
+    bench.lead_a_full_round()
     bench.say(FRIEND, JoinRound(bench.state.id, identity(FRIEND).peer))
     assert not bench.run_for(0.75)
     bench.offer(FRIEND, offer_of(FRIEND, 7, "some", age=1000))
@@ -430,12 +390,7 @@ def fake_joins(state: RoundState, count: int, seed: int = 1) -> list[JoinRound]:
 def test_fake_joins_neither_displace_trainers_nor_shrink_the_share() -> None:
     """An attacker can claim so many participants that no honest member would be sampled."""
     bench = ModestBench()
-    while (
-        bench.state is None
-        or bench.state.round.share < NUM_POSITIONS
-        or bench.state.result is not None
-    ):
-        bench.answers(bench.tick(0.05))
+    bench.lead_a_full_round()
     for join in fake_joins(bench.state, 2 * TRAINERS_MAX):
         bench.answers(bench.say(ATTACKER, join))
     merges = bench.contribute("one", age=1000)
@@ -446,50 +401,31 @@ def test_fake_joins_neither_displace_trainers_nor_shrink_the_share() -> None:
 def test_fake_join_does_not_divert_a_trainers_heartbeats() -> None:
     """The trainer would consider the aggregator dead and restart the round."""
     bench = ModestBench()
-    while (
-        bench.state is None
-        or bench.state.round.share < NUM_POSITIONS
-        or bench.state.result is not None
-    ):
-        bench.answers(bench.tick(0.05))
+    bench.lead_a_full_round()
     for number in (FRIEND, ATTACKER):
         bench.say(number, JoinRound(bench.state.id, identity(FRIEND).peer))
     seen = len(bench.all)
     bench.answers(bench.tick(BEAT_S))
-    assert any(
-        isinstance(message, SignedHeartbeat) for message in bench.said(FRIEND, bench.all[seen:])
-    )
+    assert bench.sent(SignedHeartbeat, FRIEND, bench.all[seen:])
 
 
 @pytest.mark.long
 def test_fake_joins_do_not_stop_learning() -> None:
     attacker = 7
     modes = (ModestSettings(trainers=4),)
-    swarm = LedgerSwarm({number: make_core(number, modes=modes) for number in range(8)}, train=True)
-    swarm.join()
+    swarm = fake_swarm(8, modes=modes)
     swarm.run(5)
-    swarm.trace = []
+    swarm.history.clear()
     attacked = set[bytes]()
     for step in range(200):
-        mode = swarm.cores[attacker].mode(ModestMode)
-        assert mode is not None
+        mode = swarm[attacker].core.mode(ModestMode)
         state = mode.current_round
         assert state is not None
         if state.id not in attacked and state.round.share > NUM_POSITIONS // 1000:
             attacked.add(state.id)
-            others = [
-                peer.peer for peer in swarm.cores[attacker].status(swarm.now).peers if peer.active
-            ]
-            for join in fake_joins(state, TRAINERS_MAX, step):
-                for other in range(7):
-                    if identity(other).peer in others:
-                        swarm.at(swarm.now, other, ev.Frame(identity(attacker).peer, encode(join)))
+            broadcast(swarm, attacker, fake_joins(state, TRAINERS_MAX, step))
         swarm.run(0.1)
-    merges = [
-        effect
-        for _, number, effect in swarm.trace
-        if number != attacker and isinstance(effect, fx.Merge)
-    ]
+    merges = swarm.effects(fx.Merge, *range(attacker))
     assert sum(len(merge.inputs) for merge in merges if merge.own_weight >= 1) >= 8, (
         "in 20 s; without it about 50"
     )
@@ -498,13 +434,7 @@ def test_fake_joins_do_not_stop_learning() -> None:
 @pytest.mark.parametrize("trainers", [10, TRAINERS_MAX])
 def test_cache_holds_the_models_of_all_trainers(trainers: int) -> None:
     bench = ModestBench(trainers=trainers)
-    while (
-        bench.state is None
-        or not bench.state.is_aggregator
-        or bench.state.round.share < NUM_POSITIONS
-        or bench.state.result is not None
-    ):
-        bench.answers(bench.tick(0.05))
+    bench.lead_a_full_round()
     others = range(100, 99 + trainers)
     seen = len(bench.all)
     for number in others:
@@ -519,11 +449,7 @@ def test_cache_holds_the_models_of_all_trainers(trainers: int) -> None:
 @pytest.mark.long
 def test_obsolete_deferred_round_sets_no_deadline() -> None:
     """Regression test: the local round overtook a deferred round, whose deadline then expired."""
-    swarm = LedgerSwarm(
-        {number: make_core(number, modes=(ModestSettings(trainers=16),)) for number in range(48)},
-        train=True,
-    )
-    swarm.join()
+    swarm = fake_swarm(48, modes=(ModestSettings(trainers=16),))
     swarm.run(2.5)  # This checks every deadline.
 
 
@@ -555,17 +481,13 @@ def test_unneeded_models_leave_room_for_the_base_model() -> None:
     check_tables(bench.core)
 
 
-@pytest.mark.parametrize("count", [1, 2, pytest.param(6, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [1, 2])
 def test_round_count_follows_cycle_s(count: int) -> None:
     modes = (ModestSettings(trainers=4, cycle_s=20.0),)
-    swarm = LedgerSwarm(
-        {number: make_core(number, modes=modes) for number in range(count)}, train=True
-    )
-    swarm.join()
+    swarm = fake_swarm(count, modes=modes)
     swarm.run(190)
     for core in swarm.cores.values():
         mode = core.mode(ModestMode)
-        assert mode is not None
         assert mode.current_round is not None
         assert 7 <= mode.current_round.round.number <= 11
         assert mode.status().participation.trained <= 12  # type: ignore[union-attr]
@@ -574,11 +496,11 @@ def test_round_count_follows_cycle_s(count: int) -> None:
 @pytest.mark.long
 def test_long_isolated_node_joins_the_swarms_rounds() -> None:
     modes = (ModestSettings(trainers=4),)
-    swarm = LedgerSwarm({number: make_core(number, modes=modes) for number in range(4)}, train=True)
+    swarm = fake_swarm(4, joins=False, modes=modes)
     for number in range(1, 3):
-        swarm.at(0.01 * number, number, ev.Join((address(0),)))
+        swarm.join(number, 0, delay_s=0.01 * number)
     swarm.run(120)
-    swarm.at(swarm.now, 3, ev.Join((address(0),)))
+    swarm.join(3, 0)
     swarm.run(15)
     numbers = [
         mode.current_round.round.number

@@ -1,12 +1,14 @@
 """MoDeST rounds: sampling, and recovery when sampled members fail.
 
-The nodes are whole cores. `LedgerSwarm` simulates training, merging and storage, with random bytes
+The nodes are whole cores. `Swarm` simulates training, merging and storage, with random bytes
 as models.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -23,9 +25,7 @@ from p2pnode.protocols.modest.messages import (
     Branch,
     Contribution,
     JoinRound,
-    Round,
     SignedRound,
-    sign_round,
 )
 from p2pnode.protocols.modest.mode import ModestMode
 from p2pnode.protocols.modest.ordering import descends_from, extend_history, successors
@@ -41,57 +41,38 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
-from tests.support.core import SCOPE, SIZE, Bench, address, digest_of, identity, make_core
-from tests.support.ledger_swarm import LedgerSwarm
+from tests.protocols.modest.test_faults import signed_round
+from tests.support.core import bench_with, digest_of, identity
+from tests.support.fake_nodes import fake_swarm
+from tests.support.swarm import Swarm
 
 TRAINERS = 4
 
 
-def make_swarm(count: int, *, cycle_s: float = 0.0) -> LedgerSwarm:
+def make_swarm(count: int, *, cycle_s: float = 0.0, **options: Any) -> Swarm:
     """Create a swarm in which four nodes train per round."""
-    modes = (ModestSettings(trainers=TRAINERS, cycle_s=cycle_s),)
-    swarm = LedgerSwarm(
-        {number: make_core(number, modes=modes) for number in range(count)}, train=True
-    )
-    swarm.trace = []
-    swarm.join()
-    return swarm
+    return fake_swarm(count, modes=(ModestSettings(trainers=TRAINERS, cycle_s=cycle_s),), **options)
 
 
-def status(swarm: LedgerSwarm, number: int) -> Participation:
-    found = swarm.cores[number].status(swarm.now).of(GossipStatus)
-    assert found is not None
+def status(swarm: Swarm, number: int) -> Participation:
+    found = swarm[number].core.status(swarm.now).of(GossipStatus)
     assert found.participation is not None
     return found.participation
 
 
-def rounds(swarm: LedgerSwarm, numbers: range | None = None) -> list[int]:
+def rounds(swarm: Swarm, numbers: Iterable[int] = ()) -> list[int]:
     """Return each node's current round."""
-    return [
-        status(swarm, number).round
-        for number in (numbers or swarm.cores)
-        if number not in swarm.stopped
-    ]
+    return [status(swarm, node.number).round for node in swarm.select(numbers)]
 
 
-def aggregator(swarm: LedgerSwarm) -> int:
+def aggregator(swarm: Swarm) -> int:
     """Wait until a node aggregates, and return it."""
     for _ in range(100):
         swarm.run(0.05)
-        for number in swarm.cores:
-            if number not in swarm.stopped and status(swarm, number).activity == "aggregating":
-                return number
+        for node in swarm.running:
+            if status(swarm, node.number).activity == "aggregating":
+                return node.number
     raise AssertionError("nobody aggregates")
-
-
-def restart(swarm: LedgerSwarm, number: int, by: int, *, cycle_s: float = 0.0) -> None:
-    """Start a crashed node again, which knows the address of `by`."""
-    swarm.stopped.discard(number)
-    swarm.frozen.discard(number)
-    modes = (ModestSettings(trainers=TRAINERS, cycle_s=cycle_s),)
-    swarm.cores[number] = make_core(number, modes=modes, now=swarm.now, sequence=1000)
-    swarm.at(swarm.now, number, ev.Tick())
-    swarm.at(swarm.now + 0.01, number, ev.Join((address(by),)))
 
 
 # --- sampling -------------------------------------------------------------------------------------
@@ -170,7 +151,7 @@ def test_only_sampled_members_train() -> None:
     assert len([participation for participation in every if participation.aggregated]) >= 4, (
         "every node aggregates"
     )
-    assert not any("FAULT" in key for key in swarm.counts), swarm.counts
+    assert not swarm.faults
 
 
 def test_counts_offers_and_merges_per_peer() -> None:
@@ -196,32 +177,22 @@ def test_replaces_a_failed_aggregator_within_seconds() -> None:
         dead = aggregator(swarm)
         before = status(swarm, dead).round
         swarm.frozen.add(dead)  # as if it had lost power: its links stay up
-        swarm.stopped.add(dead)
         swarm.run(LAPTOP.silence_s + LAPTOP.answer_s + 2.5)
         assert max(rounds(swarm)) > before
 
 
-@pytest.mark.long
-def test_aggregator_on_slow_links_is_not_replaced(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+@pytest.mark.quality
+def test_aggregator_on_slow_links_is_not_replaced() -> None:
     """The first heartbeat follows the joins, which take more than 1.5 s on these links."""
-    monkeypatch.setattr("tests.support.core.LATENCY_S", 1.0)
-    monkeypatch.setattr(LedgerSwarm, "latency_s", 1.0)
-    monkeypatch.setattr("tests.support.core.TRAIN_S", 10.0)
     begun = 0
     for count in (6, 10):
-        swarm = make_swarm(count)
+        swarm = make_swarm(count, train_s=10.0)
+        swarm.latency_s = 1.0
         swarm.run(40)  # By then, the nodes have measured their links.
-        assert swarm.trace is not None
-        swarm.trace.clear()
+        swarm.history.clear()
         before = max(rounds(swarm))
         swarm.run(120)
-        sent = [
-            decode(effect.data, LAPTOP)
-            for _, _, effect in swarm.trace
-            if isinstance(effect, fx.Send)
-        ]
+        sent = [decode(effect.data, LAPTOP) for effect in swarm.effects(fx.Send)]
         found = {
             ROUND_DECODER.unpack(message.body, LAPTOP)
             for message in sent
@@ -235,7 +206,7 @@ def test_aggregator_on_slow_links_is_not_replaced(
     assert begun <= 20, "one each, and a few again"
 
 
-def in_a_new_round(cycle_s: float) -> tuple[LedgerSwarm, float]:
+def in_a_new_round(cycle_s: float) -> tuple[Swarm, float]:
     """Return twelve nodes that have just begun a round, and the start time."""
     swarm = make_swarm(12, cycle_s=cycle_s)
     swarm.run(2.5 * cycle_s)
@@ -257,15 +228,13 @@ def test_restarted_round_keeps_its_schedule(announced: bool) -> None:
     swarm, began = in_a_new_round(cycle_s := 12.0)
     number = max(rounds(swarm))
     dead = aggregator(swarm)
-    mode = swarm.cores[dead].mode(ModestMode)
-    assert mode is not None
+    mode = swarm[dead].core.mode(ModestMode)
     assert mode.current_round is not None
     while announced and mode.current_round.result is None:
         swarm.run(0.001)
     if announced:
         swarm.run(0.015)  # The result is announced, but not fetched yet.
     swarm.frozen.add(dead)
-    swarm.stopped.add(dead)
     while max(rounds(swarm)) == number:
         swarm.run(0.05)
     assert swarm.now - began < cycle_s + LAPTOP.answer_s
@@ -278,13 +247,10 @@ def test_result_survives_aggregator_and_first_successor() -> None:
     number = max(rounds(swarm))
     dead = aggregator(swarm)
     swarm.run(cycle_s / 2)
-    mode = swarm.cores[dead].mode(ModestMode)
-    assert mode is not None
-    assert mode.current_round is not None
+    mode = swarm[dead].core.mode(ModestMode)
     assert mode.current_round.result is not None
     first = successors(mode.current_round.result, mode.current_round.inputs)[0]
-    swarm.stopped |= {dead, *(number for number in swarm.cores if identity(number).peer == first)}
-    swarm.frozen |= swarm.stopped
+    swarm.frozen |= {dead, swarm.numbers[first]}
     while max(rounds(swarm)) == number:
         swarm.run(0.05)
     assert swarm.now - began < cycle_s + 2 * LAPTOP.answer_s
@@ -296,19 +262,18 @@ def test_partitions_continue_and_merge_after_healing() -> None:
     swarm.run(5)
     large = range(6)
     small = range(6, 10)
-    swarm.part(large, small)
+    swarm.partition(large, small)
     before = max(rounds(swarm))
     swarm.run(20)
     assert min(rounds(swarm, large)) > before + 3
     assert min(rounds(swarm, small)) > before + 3
-    assert swarm.trace is not None
-    swarm.trace.clear()
-    swarm.heal()
+    swarm.history.clear()
+    swarm.heal(dials=False)
     swarm.run(20)
     assert max(rounds(swarm)) - min(rounds(swarm)) <= 1, "one swarm again"
     merges = [
         (number, effect)
-        for _, number, effect in swarm.trace
+        for _, number, effect in swarm.history
         if isinstance(effect, fx.Merge) and len(effect.inputs) == 1
     ]
     brought = {number for number, merge in merges if 0.1 < merge.own_weight <= 1}  # not aggregates
@@ -320,10 +285,10 @@ def test_partitions_continue_and_merge_after_healing() -> None:
 def test_restarted_node_takes_part() -> None:
     swarm = make_swarm(8)
     swarm.run(5)
-    swarm.crash(3)
+    swarm.stop(3)
     swarm.run(8)
     trained = max(rounds(swarm))
-    restart(swarm, 3, by=0)
+    swarm.start(3, sequence=1000)
     swarm.run(8)
     assert status(swarm, 3).round > trained
     assert status(swarm, 3).trained
@@ -335,10 +300,10 @@ def test_restarted_aggregator_resumes_rounds() -> None:
     swarm.run(10)
     lead = aggregator(swarm)
     before = status(swarm, lead).round
-    swarm.at(swarm.now, 1 - lead, ev.PauseModels(True))
-    swarm.crash(lead)
+    swarm.post(1 - lead, ev.PauseModels(True))
+    swarm.stop(lead)
     swarm.run(1)
-    restart(swarm, lead, by=1 - lead)
+    swarm.start(lead, sequence=1000)
     swarm.run(5)
     assert status(swarm, lead).round > before
 
@@ -346,13 +311,13 @@ def test_restarted_aggregator_resumes_rounds() -> None:
 def test_resumed_node_trains_and_leads_if_alone() -> None:
     swarm = make_swarm(2)
     swarm.run(10)
-    swarm.at(swarm.now, 0, ev.PauseModels(True))
+    swarm.post(0, ev.PauseModels(True))
     swarm.run(10)
-    swarm.crash(1)
+    swarm.stop(1)
     swarm.run(1)
     before = status(swarm, 0)
     assert before.activity == "resting"
-    swarm.at(swarm.now, 0, ev.PauseModels(False))
+    swarm.post(0, ev.PauseModels(False))
     swarm.run(8)
     after = status(swarm, 0)
     assert after.round > before.round
@@ -364,11 +329,10 @@ def test_reports_idle_when_paused_during_training() -> None:
     swarm = make_swarm(1)
     while status(swarm, 0).activity != "training":
         swarm.run(0.05)
-    swarm.at(swarm.now, 0, ev.PauseModels(True))
+    swarm.post(0, ev.PauseModels(True))
     swarm.run(0.001)
     assert status(swarm, 0).activity == "resting"
-    found = swarm.cores[0].status(swarm.now).of(GossipStatus)
-    assert found is not None
+    found = swarm[0].core.status(swarm.now).of(GossipStatus)
     assert found.phase is Phase.RESTING
 
 
@@ -383,28 +347,27 @@ def test_node_that_joins_between_rounds_catches_up() -> None:
     cycle_s = 10.0
     swarm = make_swarm(2, cycle_s=cycle_s)
     swarm.run(cycle_s)
-    swarm.crash(1)
+    swarm.stop(1)
     swarm.run(2 * cycle_s)
     before = max(rounds(swarm))
     while max(rounds(swarm)) == before:
         swarm.run(0.05)
     swarm.run(0.4 * cycle_s)
-    restart(swarm, 1, by=0, cycle_s=cycle_s)
+    swarm.start(1, sequence=1000)
     swarm.run(6 * cycle_s)
     merged = merges(swarm, 0)
     swarm.run(5 * cycle_s)
     assert merges(swarm, 0) >= merged + 4
 
 
-def merges(swarm: LedgerSwarm, number: int) -> int:
+def merges(swarm: Swarm, number: int) -> int:
     """Count the merges of other nodes' models into this node's model."""
-    found = swarm.cores[number].status(swarm.now).of(GossipStatus)
-    assert found is not None
+    found = swarm[number].core.status(swarm.now).of(GossipStatus)
     return found.merges
 
 
 @pytest.mark.parametrize(
-    ("count", "cycle_s"), [(1, 4.0), (2, 15.0), pytest.param(8, 60.0, marks=pytest.mark.long)]
+    ("count", "cycle_s"), [(1, 4.0), (2, 15.0), pytest.param(8, 60.0, marks=pytest.mark.quality)]
 )  # In the last case, links change during the test.
 def test_rounds_start_no_faster_than_cycle_s(count: int, cycle_s: float) -> None:
     """The limit saves battery power, so it also applies to a lone node."""
@@ -417,27 +380,6 @@ def test_rounds_start_no_faster_than_cycle_s(count: int, cycle_s: float) -> None
 # --- messages from peers --------------------------------------------------------------------------
 
 
-def signed_round(author: int = 1, **fields: object) -> SignedRound:
-    """A round of node `author`, from a model that it has."""
-    usual = {
-        "number": 5,
-        "attempt": 0,
-        "share": NUM_POSITIONS,
-        "base": digest_of("base"),
-        "size": SIZE,
-        "age": 10,
-        "branches": (Branch(b"abcd", 5),),
-    }
-    return sign_round(identity(author), SCOPE, Round(identity(author).peer, **(usual | fields)))  # type: ignore[arg-type]
-
-
-def bench() -> Bench:
-    found = Bench(modes=(ModestSettings(),))
-    found.tick()
-    found.befriend(1, 2)
-    return found
-
-
 @pytest.mark.parametrize(
     ("signed", "penalty"),
     [
@@ -447,35 +389,29 @@ def bench() -> Bench:
     ],
 )
 def test_penalizes_an_impossible_or_forged_round(signed: SignedRound, penalty: float) -> None:
-    swarm = bench()
+    swarm = bench_with(1, 2, modes=(ModestSettings(),))
     swarm.say(2, signed_round())
     swarm.say(1, signed)
     assert swarm.score(1) == pytest.approx(penalty, abs=1)
     found = swarm.core.status(swarm.now).of(GossipStatus)
-    assert found is not None
-    assert found.participation is not None
     assert found.participation.round == 5
 
 
 def test_answers_an_old_round_with_the_current_round() -> None:
     """This is how a returning node catches up."""
-    swarm = bench()
+    swarm = bench_with(1, 2, modes=(ModestSettings(),))
     swarm.say(2, signed_round())
     swarm.say(1, signed_round(2, number=3))
-    assert [message.body for message in swarm.said(1) if isinstance(message, SignedRound)] == [
-        signed_round().body
-    ]
+    assert [message.body for message in swarm.sent(SignedRound, 1)] == [signed_round().body]
 
 
 def test_trainer_table_is_bounded_and_holds_only_sampled_members() -> None:
-    swarm = bench()
+    swarm = bench_with(1, 2, modes=(ModestSettings(),))
     signed = signed_round(share=NUM_POSITIONS // 2)
     swarm.say(1, signed)
     for number in range(500):
         swarm.say(2, JoinRound(signed.id, PeerId(Random(number).randbytes(32))), after=0.001)
     mode = swarm.core.mode(ModestMode)
-    assert mode is not None
-    assert mode.current_round is not None
     joined = mode.current_round.trainers
     assert len(joined) == TRAINERS_MAX
     assert all(

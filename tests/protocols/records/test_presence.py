@@ -25,17 +25,14 @@ from p2pnode.protocols.records.presence import (
 from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.store import NAME_BYTES_MAX
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
-from p2pnode.protocols.wire.messages import (
-    RecordKind,
-    Records,
-    RecordVersionVector,
-    SignedRecord,
-)
+from p2pnode.protocols.wire.messages import RecordKind, Records, RecordVersionVector, SignedRecord
 from p2pnode.protocols.wire.signatures import sign_record
 from p2pnode.simulations.environment.rules import DROP, PASS
 from p2pnode.simulations.scenarios.loading import build
 from tests.fuzzer.checked import CheckedSimulation
-from tests.support.core import SCOPE, Bench, Swarm, address, identity, make_core, roster_of
+from tests.support.core import SCOPE, Bench, identity, make_core, roster_of
+from tests.support.fake_nodes import FakeNode
+from tests.support.swarm import Swarm
 
 FIGURES = ("value", "test_loss", "train_loss", "stride")
 
@@ -49,17 +46,8 @@ def known_members(core: Core, now: float) -> dict[str, MemberReport]:
 
 def swarm_of(count: int) -> Swarm:
     """Return a swarm whose members exchange only presence records."""
-    swarm = Swarm(
-        {
-            number: make_core(
-                number, modes=(PresenceSettings(f"node {number}", "accuracy", "1.2"),)
-            )
-            for number in range(count)
-        }
-    )
-    for number in range(1, count):
-        swarm.at(0.0, number, ev.Join((address(0),)))
-    return swarm
+    settings = [PresenceSettings(f"node {number}", "accuracy", "1.2") for number in range(count)]
+    return Swarm.started(FakeNode(modes=(each,)) for each in settings)
 
 
 def record(author: int, **fields: Any) -> SignedRecord:
@@ -93,7 +81,7 @@ def test_any_node_can_describe_the_swarm_for_a_few_bytes_a_second() -> None:
     swarm = swarm_of(12)
     count = 12
     swarm.run(40)
-    swarm.at(swarm.now, 3, ev.ModelEvaluated(1234, 0.875))
+    swarm.post(3, ev.ModelEvaluated(1234, 0.875))
     swarm.run(100)
     for number, core in swarm.cores.items():
         seen = known_members(core, swarm.now)
@@ -108,9 +96,9 @@ def test_any_node_can_describe_the_swarm_for_a_few_bytes_a_second() -> None:
                 0.875,
                 "1.2",
             )
-    swarm.trace = []
+    swarm.history.clear()
     swarm.run(450)  # Each member renews its record once.
-    sent = [effect.data for _, _, effect in swarm.trace if isinstance(effect, fx.Send)]
+    sent = [effect.data for effect in swarm.effects(fx.Send)]
     cost = (
         sum(len(data) for data in sent if data[1] in (RecordVersionVector.TYPE, Records.TYPE))
         / count
@@ -121,7 +109,7 @@ def test_any_node_can_describe_the_swarm_for_a_few_bytes_a_second() -> None:
 
 
 def absent_from(swarm: Swarm, number: int) -> set[str]:
-    members = known_members(swarm.cores[number], swarm.now)
+    members = known_members(swarm[number].core, swarm.now)
     return {name for name, member in members.items() if member.absent_at <= swarm.now}
 
 
@@ -141,10 +129,10 @@ def test_only_a_vanished_member_is_absent_within_half_a_minute(count: int) -> No
 def test_member_that_leaves_sends_its_last_evaluation() -> None:
     swarm = swarm_of(3)
     swarm.run(20)
-    swarm.at(swarm.now, 0, ev.ModelEvaluated(10, 0.5, sums=Statistics(40).encode()))
-    swarm.at(swarm.now, 0, ev.Leave())
+    swarm.post(0, ev.ModelEvaluated(10, 0.5, sums=Statistics(40).encode()))
+    swarm.post(0, ev.Leave())
     swarm.run(1)
-    member = known_members(swarm.cores[1], swarm.now)["node 0"]
+    member = known_members(swarm[1].core, swarm.now)["node 0"]
     assert (member.has_left, member.value, member.evaluation) == (True, 0.5, Statistics(40))
     assert absent_from(swarm, 1) == {"node 0"}
 
@@ -254,10 +242,10 @@ def seen_after(*events: ev.Event) -> MemberReport:
     swarm = swarm_of(2)
     swarm.run(20)
     for event in events:
-        swarm.at(swarm.now, 0, event)
+        swarm.post(0, event)
     swarm.run(20)
-    assert not swarm.cores[1].status(swarm.now).faults
-    return known_members(swarm.cores[1], swarm.now)["node 0"]
+    assert not swarm[1].core.status(swarm.now).faults
+    return known_members(swarm[1].core, swarm.now)["node 0"]
 
 
 def test_figures_reach_a_peer_and_outlast_a_skipped_round() -> None:

@@ -23,7 +23,9 @@ from p2pnode.protocols.records.statistics_mode import (
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED, pack
 from p2pnode.protocols.wire.messages import Records
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
-from tests.support.core import SCOPE, Bench, Swarm, address, identity, make_core, roster_of
+from tests.support.core import SCOPE, Bench, identity, roster_of
+from tests.support.fake_nodes import fake_swarm
+from tests.support.swarm import Swarm
 
 KIND = STATISTICS.kind
 
@@ -56,22 +58,18 @@ def bench_with(*friends: int, **options: Any) -> Bench:
 
 
 def swarm_of(size: int) -> Swarm:
-    modes = (StatisticsSettings(),)
-    swarm = Swarm({number: make_core(number, modes=modes) for number in range(size)})
-    for number in range(1, size):
-        swarm.at(0.0, number, ev.Join((address(0),)))
-    return swarm
+    return fake_swarm(size, modes=(StatisticsSettings(),))
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_the_largest_records_reach_all_members_without_a_penalty() -> None:
     swarm = swarm_of(10)
     for number in range(10):
-        swarm.at(0.0, number, ev.PublishStatistics(encoded(number, size=12_000), at=0))
+        swarm.post(number, ev.PublishStatistics(encoded(number, size=12_000), at=0))
     swarm.run(60)
     for step in range(200):  # A loop that publishes at every step.
         event = ev.PublishStatistics(encoded(100 + step, size=12_000), at=0)
-        swarm.at(swarm.now + step / 100, 0, event)
+        swarm.post(0, event, delay_s=step / 100)
     swarm.run(60)
     for core in swarm.cores.values():
         assert counts(core) == [*range(1, 10), 299]
@@ -136,9 +134,9 @@ def test_a_ban_drops_the_decoded_statistics() -> None:
 def test_shorter_statistics_replace_all_parts_of_longer_statistics() -> None:
     swarm = swarm_of(2)
     for count, size in ((5, 3000), (6, 1)):
-        swarm.at(swarm.now, 0, ev.PublishStatistics(encoded(count, size), at=0))
+        swarm.post(0, ev.PublishStatistics(encoded(count, size), at=0))
         swarm.run(5)
-        assert counts(swarm.cores[1]) == [count]
+        assert counts(swarm[1].core) == [count]
     for core in swarm.cores.values():
         mode = core.mode(StatisticsMode)
         assert mode is not None
@@ -160,4 +158,4 @@ def test_parts_that_a_peer_refuses_do_not_starve_other_records() -> None:
         for message in messages:
             mode.add(message.records[0], Turn(0.0))
     swarm.run(60)
-    assert counts(swarm.cores[1]) == [5]
+    assert counts(swarm[1].core) == [5]

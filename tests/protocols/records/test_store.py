@@ -46,16 +46,10 @@ from p2pnode.protocols.wire.messages import (
     SignedRecord,
 )
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
-from tests.support.core import (
-    SCOPE,
-    Bench,
-    Swarm,
-    address,
-    identity,
-    make_core,
-    roster_of,
-)
+from tests.support.core import SCOPE, Bench, bench_with, identity, make_core, roster_of
 from tests.support.core_tables import check_tables
+from tests.support.fake_nodes import FakeNode, adjacent
+from tests.support.swarm import Swarm
 
 SMALL = replace(LAPTOP, members_max=8)
 
@@ -98,10 +92,7 @@ class Kind:
         return [record.number for record in self.store(core).records_of(identity(author).peer)]
 
     def bench(self, *friends: int, **options: Any) -> Bench:
-        bench = Bench(modes=(self.settings,), **options)
-        bench.tick()
-        bench.befriend(*friends)
-        return bench
+        return bench_with(*friends, modes=(self.settings,), **options)
 
     def fill(self, bench: Bench, authors: range) -> None:
         """Node 1 relays a record of each author, within its rate limit."""
@@ -151,18 +142,15 @@ def for_kinds(*, but: str = "") -> pytest.MarkDecorator:
 
 
 def sent_records(bench: Bench, peer: int, effects: list[fx.Effect]) -> list[SignedRecord]:
-    messages = [each for each in bench.said(peer, effects) if isinstance(each, Records)]
+    messages = bench.sent(Records, peer, effects)
     return [signed for message in messages for signed in message.records]
 
 
 def chain(size: int, kinds: Iterable[Kind]) -> Swarm:
     """Return a connected swarm in which each node has links only to the adjacent numbers."""
     modes = tuple(kind.settings for kind in kinds)
-    cores = {}
-    for number in range(size):
-        neighbors = [other for other in (number - 1, number + 1) if 0 <= other < size]
-        cores[number] = make_core(number, modes=modes, neighbors=neighbors)
-    swarm = Swarm(cores, trace=[])
+    nodes = [FakeNode(modes=modes, neighbors=adjacent(number, size)) for number in range(size)]
+    swarm = Swarm.started(nodes)
     swarm.run(10)
     return swarm
 
@@ -314,14 +302,12 @@ def test_a_truncated_version_vector_is_answered(kind: Kind) -> None:
 
 @for_kinds()
 def test_a_peer_without_the_store_is_no_longer_asked(kind: Kind) -> None:
-    cores = {0: make_core(0, modes=(kind.settings,)), 1: make_core(1, modes=())}
-    swarm = Swarm(cores, trace=[])
-    swarm.at(0.0, 1, ev.Join((address(0),)))
-    swarm.at(0.0, 0, kind.change(1))
+    swarm = Swarm.started([FakeNode(modes=(kind.settings,)), FakeNode(modes=())])
+    swarm.post(0, kind.change(1))
     swarm.run(400)
-    sent = [effect.data for _, _, effect in swarm.trace or () if isinstance(effect, fx.Send)]
+    sent = [effect.data for effect in swarm.effects(fx.Send)]
     assert sum(data[1] == RecordVersionVector.TYPE for data in sent) == UNANSWERED_MAX
-    assert not cores[1].status(swarm.now).faults
+    assert not swarm[1].core.status(swarm.now).faults
 
 
 # Honest members
@@ -333,17 +319,17 @@ def test_nothing_is_sent_while_nobody_publishes(kind: Kind) -> None:
     without_store = chain(3, [])
     with_store.run(120)
     without_store.run(120)
-    assert with_store.trace == without_store.trace
+    assert with_store.history == without_store.history
 
 
 @for_kinds(but="presence")
 def test_the_last_of_many_changes_reaches_distant_members_without_a_penalty(kind: Kind) -> None:
     swarm = chain(4, [kind])
     for step in range(1, 200):
-        swarm.at(swarm.now + step / 50, 0, kind.change(step))
+        swarm.post(0, kind.change(step), delay_s=step / 50)
     swarm.run(8)
     author = identity(0).peer
-    [latest] = kind.store(swarm.cores[0]).records_of(author)
+    [latest] = kind.store(swarm[0].core).records_of(author)
     assert latest.number >= 199
     for core in swarm.cores.values():
         assert kind.store(core).records_of(author) == [latest]
@@ -355,15 +341,14 @@ def test_all_kinds_at_their_largest_share_a_link_without_a_penalty() -> None:
     swarm = chain(2, (KINDS | {"progress": LARGE_PROGRESS}).values())
     array = NamedSum.of("x", (12_000,), [0.1] * 12_000)
     for step in range(1, 400):
-        at = swarm.now + step / 10
-        swarm.at(at, 0, LARGE_PROGRESS.change(step))
+        swarm.post(0, LARGE_PROGRESS.change(step), delay_s=step / 10)
         if step % 10 == 1:
             data = Statistics(step, "", (array,)).encode()
-            swarm.at(at, 0, ev.PublishStatistics(data, at=0))
+            swarm.post(0, ev.PublishStatistics(data, at=0), delay_s=step / 10)
     swarm.run(60)
-    assert not swarm.cores[1].status(swarm.now).faults
+    assert not swarm[1].core.status(swarm.now).faults
     for kind in KINDS.values():
-        assert kind.numbers(swarm.cores[1], 0) == kind.numbers(swarm.cores[0], 0)
+        assert kind.numbers(swarm[1].core, 0) == kind.numbers(swarm[0].core, 0)
 
 
 @for_kinds(but="presence")
@@ -397,11 +382,8 @@ def test_a_new_record_supersedes_a_higher_one_from_before_a_restart(kind: Kind) 
 @for_kinds()
 def test_a_restarted_node_gets_the_records_back(kind: Kind) -> None:
     swarm = chain(2, [kind])
-    swarm.at(swarm.now, 0, kind.change(1))
+    swarm.post(0, kind.change(1))
     swarm.run(5)
-    swarm.cut(0, 1)
-    swarm.run(0)
-    swarm.cores[1] = make_core(1, modes=(kind.settings,), neighbors=[0], now=swarm.now)
-    swarm.at(swarm.now, 1, ev.Tick())
+    swarm.start(1)
     swarm.run(4)
-    assert kind.numbers(swarm.cores[1], 0) == kind.numbers(swarm.cores[0], 0) != []
+    assert kind.numbers(swarm[1].core, 0) == kind.numbers(swarm[0].core, 0) != []

@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from itertools import pairwise
-from typing import Any, get_args
+from typing import Any
 
 import pytest
 
@@ -21,57 +21,58 @@ from p2pnode.protocols.replication.adoption import PROBATION_ROUNDS
 from p2pnode.protocols.replication.messages import (
     LedgerCheckpointOffer,
     LedgerCheckpointRequest,
-    LedgerMessage,
     VectorKind,
     VectorTotals,
     VersionVector,
 )
 from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.protocols.transfer.blob_server import blob_frames
-from p2pnode.protocols.wire.codec import decode, encode
+from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import AuthorSummary, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, peer_from_text, peer_text
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree
 from p2pnode.protocols.wire.messages import Gone, Message, Ping, Want
-from tests.support.core import (
-    Bench,
-    address,
-    digest_of,
-    identity,
-    ledger_mode,
-    log_of,
-    offer_of,
-    roster_of,
+from tests.support.core import Bench, digest_of, identity, ledger_mode, log_of, offer_of, roster_of
+from tests.support.core_tables import check_tables
+from tests.support.fake_ledgers import (
+    OFTEN_COMPACTING,
+    TINY,
+    LedgerNode,
+    Trainer,
+    ledger_swarm,
+    mute,
 )
-from tests.support.ledger_swarm import OFTEN_COMPACTING, TINY, LedgerSwarm, Trainer, ledger_core
+from tests.support.swarm import Swarm
 
 SPARSE = OFTEN_COMPACTING["sparse"]
 SIZE = 3 * CHUNK_BYTES
 HUGE_WORK = VersionVector((), VectorKind.FINAL, VectorTotals(0, 1 << 40, b"d" * 16))
 LOSER = 2
+HONEST = range(3)
+ATTACKER = 3
 
 
-def after_a_split(verdict: Verdict, **options: Any) -> LedgerSwarm:
+def after_a_split(verdict: Verdict, **options: Any) -> Swarm:
     """Return a swarm in which `LOSER` is about to inspect a checkpoint with this verdict."""
-    swarm: LedgerSwarm = LedgerSwarm.of(3, **SPARSE | options)
-    swarm.trainers[LOSER].verdict = verdict
+    swarm = ledger_swarm(3, **SPARSE | options)
+    swarm[LOSER].trainer.verdict = verdict
     swarm.run(2)
-    swarm.part((0, 1), (LOSER,))
+    swarm.partition((0, 1), (LOSER,))
     swarm.run(25)
     swarm.meet(LOSER, 0, 1)
     return swarm
 
 
-def on_probation(swarm: LedgerSwarm) -> PeerId:
+def on_probation(swarm: Swarm) -> PeerId:
     """Wait until `LOSER` has adopted a checkpoint on probation. Return its source."""
-    swarm.run_until(lambda: swarm.status(LOSER).on_probation, 30, step_s=0.1)
-    (source,) = map(peer_from_text, swarm.status(LOSER).on_probation)
+    swarm.run_until(lambda: swarm[LOSER].status.on_probation, 30, step_s=0.1)
+    (source,) = map(peer_from_text, swarm[LOSER].status.on_probation)
     return source
 
 
-def saved_entries(swarm: LedgerSwarm) -> int:
-    return len(swarm.disks[LOSER].checkpoint.sum)
+def saved_entries(swarm: Swarm) -> int:
+    return len(swarm[LOSER].disk.checkpoint.sum)
 
 
 # --- verdicts -------------------------------------------------------------------------------------
@@ -81,7 +82,7 @@ def saved_entries(swarm: LedgerSwarm) -> int:
 def test_source_of_a_bad_checkpoint_is_distrusted_with_backoff() -> None:
     retry_s = 10.0
     swarm = after_a_split(Verdict.BAD, limits=replace(SPARSE["limits"], checkpoint_retry_s=retry_s))
-    own_steps = swarm.status(LOSER).own_steps
+    own_steps = swarm[LOSER].status.own_steps
     swarm.run(130)
     for source in (0, 1):
         times = [
@@ -95,9 +96,9 @@ def test_source_of_a_bad_checkpoint_is_distrusted_with_backoff() -> None:
         for failures, (earlier, later) in enumerate(pairwise(times)):
             assert later - earlier >= retry_s * 2**failures
     assert not swarm.effects(fx.Adopt)
-    assert swarm.status(LOSER).distrusted
-    assert swarm.status(LOSER).own_steps >= own_steps + 250, "the node keeps publishing"
-    swarm.trainers[LOSER].verdict = Verdict.GOOD
+    assert swarm[LOSER].status.distrusted
+    assert swarm[LOSER].status.own_steps >= own_steps + 250, "the node keeps publishing"
+    swarm[LOSER].trainer.verdict = Verdict.GOOD
     swarm.converge(200)
 
 
@@ -107,30 +108,30 @@ def test_good_checkpoint_is_adopted_without_a_write() -> None:
     (job,) = swarm.effects(fx.Adopt)
     assert not job.probation_rounds
     assert not swarm.effects(fx.SaveSum, LOSER)
-    assert len(swarm.blobs[LOSER]) == 1, "the fetched checkpoint has been released"
+    assert len(swarm[LOSER].blobs) == 1, "the fetched checkpoint has been released"
 
 
 def test_nothing_is_saved_stored_or_served_on_probation() -> None:
     swarm = after_a_split(Verdict.SUSPECT)
     source = on_probation(swarm)
-    assert 0 < saved_entries(swarm) < swarm.status(LOSER).entries, "its own sum was saved first"
+    assert 0 < saved_entries(swarm) < swarm[LOSER].status.entries, "its own sum was saved first"
     began = swarm.now
-    swarm.trace = []
-    swarm.save(LOSER)
-    swarm.at(swarm.now, LOSER, ev.Frame(source, encode(LedgerCheckpointRequest(0))))
+    swarm.history.clear()
+    swarm[LOSER].save()
+    swarm.post(LOSER, ev.Frame(source, encode(LedgerCheckpointRequest(0))))
     swarm.run(10)
-    assert swarm.status(LOSER).participants == 3
+    assert swarm[LOSER].status.participants == 3
     assert not swarm.effects(fx.SaveSum | fx.AppendLedger | fx.TrimLedger, LOSER, since=began)
-    sent = [effect.data[1] for _, _, effect in swarm.trace if isinstance(effect, fx.Send)]
+    sent = [effect.data[1] for effect in swarm.effects(fx.Send)]
     assert LedgerCheckpointOffer.TYPE not in sent
-    assert ledger_mode(swarm.cores[LOSER]).entries() is None
+    assert ledger_mode(swarm[LOSER].core).entries() is None
 
-    swarm.trainers[LOSER].probation = Verdict.GOOD
+    swarm[LOSER].trainer.probation = Verdict.GOOD
     swarm.run(2)
     (report,) = swarm.reports(ReportKind.CHECKPOINT_PROVEN)
     assert report.authors == (source,)
-    assert not swarm.status(LOSER).on_probation
-    assert saved_entries(swarm) >= swarm.status(0).entries - 20
+    assert not swarm[LOSER].status.on_probation
+    assert saved_entries(swarm) >= swarm[0].status.entries - 20
     assert swarm.effects(fx.AppendLedger, LOSER, since=began)
     swarm.converge()
 
@@ -139,64 +140,64 @@ def test_failed_probation_rolls_back_and_makes_the_next_one_longer() -> None:
     swarm = after_a_split(Verdict.SUSPECT)
     source = on_probation(swarm)
     swarm.run(3)
-    swarm.trainers[LOSER].probation = Verdict.BAD
+    swarm[LOSER].trainer.probation = Verdict.BAD
     swarm.run_until(lambda: swarm.reports(ReportKind.ROLLED_BACK), 2, step_s=0.01)
-    assert swarm.trainers[LOSER].sum.keys() >= swarm.disks[LOSER].checkpoint.sum.keys()
-    status = swarm.status(LOSER)
+    assert swarm[LOSER].trainer.sum.keys() >= swarm[LOSER].disk.checkpoint.sum.keys()
+    status = swarm[LOSER].status
     assert (status.entries, status.on_probation) == (saved_entries(swarm), ())
     assert status.distrusted == (peer_text(source),)
     assert swarm.reports(ReportKind.ROLLED_BACK)[0].authors == (source,)
 
-    swarm.trainers[LOSER].probation = None
+    swarm[LOSER].trainer.probation = None
     assert on_probation(swarm) != source
     rounds = [job.probation_rounds for job in swarm.effects(fx.Adopt)]
     assert rounds == [PROBATION_ROUNDS, 2 * PROBATION_ROUNDS]
-    swarm.trainers[LOSER].probation = Verdict.GOOD
-    swarm.run_until(lambda: not swarm.status(LOSER).on_probation, 5)
+    swarm[LOSER].trainer.probation = Verdict.GOOD
+    swarm.run_until(lambda: not swarm[LOSER].status.on_probation, 5)
     swarm.converge()
 
 
 @pytest.mark.parametrize("reason", list(ev.PauseReason))
 def test_only_an_idle_node_wakes_for_a_probation(reason: ev.PauseReason) -> None:
     swarm = after_a_split(Verdict.SUSPECT)
-    swarm.at(swarm.now, LOSER, ev.Pause(True, reason))
+    swarm.post(LOSER, ev.Pause(True, reason))
     on_probation(swarm)
-    swarm.trainers[LOSER].probation = Verdict.GOOD
+    swarm[LOSER].trainer.probation = Verdict.GOOD
     swarm.run(10)
-    status = swarm.status(LOSER)
+    status = swarm[LOSER].status
     assert status.paused
     assert bool(status.on_probation) == (reason is not ev.PauseReason.IDLE)
 
 
-def test_ban_of_the_source_rolls_back() -> None:
-    """The creator of the swarm adopts a checkpoint of two members, and then bans them."""
-    cores = {number: ledger_core(number, roster=roster_of(1, 2), **SPARSE) for number in range(3)}
-    swarm = LedgerSwarm(cores, sparse=TINY)
-    swarm.trainers[0].verdict = Verdict.SUSPECT
-    swarm.part((0,), (1, 2))
-    swarm.at(0.0, 1, ev.Join((address(2),)))
+def creator_after_a_split() -> Swarm:
+    nodes = [LedgerNode(roster=roster_of(1, 2), **SPARSE) for _ in range(3)]
+    swarm = Swarm.started(nodes, joins=False)
+    swarm.partition((0,), (1, 2))
+    swarm.join(1, 2)
     swarm.run(25)
     swarm.meet(0, 1)
-    swarm.run_until(lambda: swarm.status(0).on_probation, 30)
+    return swarm
+
+
+def test_ban_of_the_source_rolls_back() -> None:
+    """The creator of the swarm adopts a checkpoint of two members, and then bans them."""
+    swarm = creator_after_a_split()
+    swarm[0].trainer.verdict = Verdict.SUSPECT
+    swarm.run_until(lambda: swarm[0].status.on_probation, 30)
     swarm.run(2)
     for number in (1, 2):
-        swarm.at(swarm.now, 0, ev.BanPeer(identity(number).peer, b"next key"))
+        swarm.post(0, ev.BanPeer(identity(number).peer, b"next key"))
     swarm.run(2)
     assert len(swarm.reports(ReportKind.ROLLED_BACK, 0)) == 1
-    assert ledger_mode(swarm.cores[0]).ledger.authors == {identity(0).peer}
-    assert swarm.status(0).entries > len(swarm.disks[0].checkpoint.sum) > 0
+    assert swarm[0].ledger.authors == {identity(0).peer}
+    assert swarm[0].status.entries > len(swarm[0].disk.checkpoint.sum) > 0
 
 
 def test_checkpoint_is_dropped_if_its_source_is_banned_during_the_inspection() -> None:
-    cores = {number: ledger_core(number, roster=roster_of(1, 2), **SPARSE) for number in range(3)}
-    swarm = LedgerSwarm(cores, sparse=TINY)
-    swarm.part((0,), (1, 2))
-    swarm.at(0.0, 1, ev.Join((address(2),)))
-    swarm.run(25)
-    swarm.meet(0, 1)
+    swarm = creator_after_a_split()
     swarm.run_until(lambda: swarm.effects(fx.Inspect, 0), 30, step_s=0.02)
     for number in (1, 2):
-        swarm.at(swarm.now, 0, ev.BanPeer(identity(number).peer, b"next key"))
+        swarm.post(0, ev.BanPeer(identity(number).peer, b"next key"))
     swarm.run(2)
     assert not swarm.effects(fx.Adopt)
     assert swarm.reports(ReportKind.CHECKPOINT_REJECTED, 0)
@@ -205,52 +206,52 @@ def test_checkpoint_is_dropped_if_its_source_is_banned_during_the_inspection() -
 @pytest.mark.long
 def test_no_probation_without_a_saved_sum_to_return_to() -> None:
     swarm = after_a_split(Verdict.SUSPECT)
-    swarm.full_disks.add(LOSER)
+    swarm[LOSER].is_disk_full = True
     swarm.run(15)
     assert swarm.effects(fx.SaveSum, LOSER)
     assert not swarm.effects(fx.Adopt)
     assert swarm.reports(ReportKind.CHECKPOINT_REJECTED, LOSER)
-    swarm.full_disks.clear()
-    swarm.trainers[LOSER].probation = Verdict.GOOD
+    swarm[LOSER].is_disk_full = False
+    swarm[LOSER].trainer.probation = Verdict.GOOD
     swarm.run_until(lambda: swarm.reports(ReportKind.CHECKPOINT_PROVEN), 120)
     swarm.converge()
 
 
 def test_rollback_to_an_empty_ledger_is_not_a_divergence() -> None:
     """Regression test: its digest is zero, like that of a peer that has not hashed its sum yet."""
-    swarm = LedgerSwarm.of(2, **SPARSE)
+    swarm = ledger_swarm(2, **SPARSE)
     swarm.run(25)
-    swarm.at(swarm.now, 0, ev.Pause(True))
-    swarm.trainers[0].crashes_in = fx.Apply
+    swarm.post(0, ev.Pause(True))
+    swarm[0].trainer.crashes_in = fx.Apply
     swarm.run(2)
     assert swarm.reports(ReportKind.ROLLED_BACK)
-    swarm.crash(1)
-    swarm.restart(1)
+    swarm.stop(1)
+    swarm.start(1)
     swarm.run(2)
     assert not swarm.reports(ReportKind.DIVERGED)
 
 
 def test_logs_begun_after_rollbacks_fill_no_table() -> None:
-    """The swarm checks the tables."""
     limits = replace(SPARSE["limits"], ledger_logs_max=8)
-    swarm = LedgerSwarm.of(2, **SPARSE | {"limits": limits})
+    swarm = ledger_swarm(2, **SPARSE | {"limits": limits})
     swarm.run(1)
-    swarm.pause()
+    swarm.pause_all()
     swarm.run(1)
-    mode = ledger_mode(swarm.cores[0])
+    mode = ledger_mode(swarm[0].core)
     for _ in range(limits.ledger_logs_max + 1):
         mode.ledger.begin_log()
         mode.replicator.broadcast.push_own_log_to_all()
     swarm.run(1)
+    check_tables(swarm[0].core)
 
 
 def test_restart_on_probation_returns_to_the_previous_sum() -> None:
     swarm = after_a_split(Verdict.SUSPECT)
     on_probation(swarm)
     swarm.run(5)
-    swarm.crash(LOSER)
-    swarm.restart(LOSER)
-    assert swarm.status(LOSER).entries == saved_entries(swarm)
+    swarm.stop(LOSER)
+    swarm.start(LOSER)
+    assert swarm[LOSER].status.entries == saved_entries(swarm)
     swarm.converge()
 
 
@@ -260,45 +261,45 @@ def test_restart_on_probation_returns_to_the_previous_sum() -> None:
 )
 def test_converges_after_any_job_is_answered_with_rolled_back(kind: type) -> None:
     swarm = after_a_split(Verdict.SUSPECT, limits=replace(SPARSE["limits"], fingerprint_s=5.0))
-    swarm.trainers[LOSER].crashes_in = kind
-    swarm.trainers[LOSER].probation = Verdict.GOOD
+    swarm[LOSER].trainer.crashes_in = kind
+    swarm[LOSER].trainer.probation = Verdict.GOOD
     swarm.run_until(lambda: swarm.reports(ReportKind.ROLLED_BACK, LOSER), 30)
     swarm.converge()
-    assert not swarm.status(LOSER).distrusted, "no peer is blamed for the crash"
-    assert len(swarm.blobs[LOSER]) <= 2, "no fetched checkpoint is left behind"
+    assert not swarm[LOSER].status.distrusted, "no peer is blamed for the crash"
+    assert len(swarm[LOSER].blobs) <= 2, "no fetched checkpoint is left behind"
 
 
 def test_crash_of_the_source_while_it_saves_only_delays_the_adoption() -> None:
     swarm = after_a_split(Verdict.GOOD)
-    swarm.trainers[0].crashes_in = fx.SaveSum
-    swarm.trainers[1].crashes_in = fx.SaveSum
+    swarm[0].trainer.crashes_in = fx.SaveSum
+    swarm[1].trainer.crashes_in = fx.SaveSum
     swarm.converge(120)
     assert swarm.reports(ReportKind.ROLLED_BACK)
 
 
 def test_new_trainer_can_rebuild_the_sum_until_entries_above_the_checkpoint_are_compacted() -> None:
-    swarm = LedgerSwarm.of(2, **SPARSE)
+    swarm = ledger_swarm(2, **SPARSE)
     swarm.run(3)
-    swarm.save(0)
+    swarm[0].save()
     swarm.run(3)
-    mode = ledger_mode(swarm.cores[0])
-    rebuilt = Trainer(swarm.disks[0].checkpoint, TINY.entry_bytes)
+    mode = ledger_mode(swarm[0].core)
+    rebuilt = Trainer(swarm[0].disk.checkpoint, TINY.entry_bytes)
     swarm.converge()
     for entries in mode.entries():
         rebuilt.add(entries)
-    assert rebuilt.sum == swarm.trainers[0].sum
-    swarm.pause(False)
-    swarm.run_until(lambda: swarm.status(0).compactions, 30)
+    assert rebuilt.sum == swarm[0].trainer.sum
+    swarm.pause_all(False)
+    swarm.run_until(lambda: swarm[0].status.compactions, 30)
     assert mode.entries() is None
 
 
 def test_new_trainer_gets_no_pending_entries() -> None:
     """A `SaveSum` goes before they are applied, and its version vector would not list them."""
-    swarm = LedgerSwarm.of(2, **SPARSE)
-    swarm.trainers[0].slowness = 100  # Entries arrive during its rounds.
-    swarm.run_until(lambda: swarm.status(0).pending, 30)
-    status = swarm.status(0)
-    ranges = ledger_mode(swarm.cores[0]).entries()
+    swarm = ledger_swarm(2, **SPARSE)
+    swarm[0].trainer.slowness = 100  # Entries arrive during its rounds.
+    swarm.run_until(lambda: swarm[0].status.pending, 30)
+    status = swarm[0].status
+    ranges = ledger_mode(swarm[0].core).entries()
     num_entries = sum(len(entries.codes) for entries in ranges) // TINY.entry_bytes
     assert num_entries == status.entries - status.pending
 
@@ -329,7 +330,7 @@ def finish_jobs(bench: Bench) -> None:
 
 
 def wanted(bench: Bench, peer: int) -> set[Digest]:
-    return {message.digest for message in bench.said(peer, bench.all) if isinstance(message, Want)}
+    return {message.digest for message in bench.sent(Want, peer, bench.all)}
 
 
 def fetch(bench: Bench, peer: int, name: str) -> None:
@@ -402,7 +403,7 @@ def test_resumes_a_fetch_alongside_models_mode() -> None:
     bench.down(1)
     bench.all.clear()
     bench.befriend(1)
-    wants = [message for message in bench.said(1, bench.all) if isinstance(message, Want)]
+    wants = bench.sent(Want, 1, bench.all)
     assert [want.first for want in wants] == [1], "only the missing chunks are fetched"
     for index in (1, 2):
         bench.chunk(1, "cut", index, SIZE)
@@ -493,61 +494,49 @@ def test_fetch_does_not_hold_back_a_newcomer_that_agrees_with_another_peer() -> 
 # --- a malicious peer -----------------------------------------------------------------------------
 
 
-class AttackedSwarm(LedgerSwarm):
-    """The last node takes part in the overlay, but sends only the ledger messages of the test."""
+def attack(swarm: Swarm, messages: Callable[[], Iterable[Message]], *, per_s: int) -> None:
+    """Have the attacker send messages to all other nodes from now on."""
 
-    def _deliver(self, number: int, peer: PeerId, data: bytes) -> None:
-        is_attacker = number == len(self.cores) - 1
-        if not is_attacker or not isinstance(
-            decode(data, LAPTOP), (*get_args(LedgerMessage), Gone)
-        ):
-            super()._deliver(number, peer, data)
+    def send() -> None:
+        for message in messages():
+            for number in HONEST:
+                swarm.inject(ATTACKER, number, message)
 
-    def attack(
-        self, messages: Callable[[], Iterable[Message]], *, seconds: int, per_s: int
-    ) -> None:
-        """Have the attacker send messages to all other nodes."""
-        *honest, attacker = self.cores
-        self.stopped.add(attacker)
-        for tick in range(seconds * per_s):
-            for message in messages():
-                for number in honest:
-                    frame = ev.Frame(identity(attacker).peer, encode(message))
-                    self.at(self.now + tick / per_s, number, frame)
+    send()
+    swarm.every(1 / per_s, send)
 
 
-def split_under_attack(**limits: Any) -> AttackedSwarm:
+def split_under_attack(**limits: Any) -> Swarm:
     """Return a swarm in which node 2 has been apart from nodes 0 and 1, and node 3 attacks."""
-    swarm: AttackedSwarm = AttackedSwarm.of(
-        4, **SPARSE | {"limits": replace(SPARSE["limits"], **limits)}
-    )
-    swarm.at(0.0, 3, ev.Pause(True))
+    swarm = ledger_swarm(4, **SPARSE | {"limits": replace(SPARSE["limits"], **limits)})
+    mute(swarm, ATTACKER, Gone)
+    swarm.post(ATTACKER, ev.Pause(True))
     swarm.run(2)
-    swarm.part((0, 1), (LOSER, 3))
+    swarm.partition((0, 1), (LOSER, 3))
     swarm.run(25)
     return swarm
 
 
-def assert_survives(swarm: AttackedSwarm, seconds: int, *, rate_min: float = 0.9) -> None:
+def assert_survives(swarm: Swarm, seconds: int, *, rate_min: float = 0.9) -> None:
     """Assert that the honest nodes keep publishing, and converge while the attack lasts."""
     began = swarm.now
-    before = swarm.status(0).own_steps
+    before = swarm[0].status.own_steps
     swarm.run(10)
     swarm.meet(LOSER, 0, 1)
     swarm.meet(3, 0, 1)
-    swarm.run_until(lambda: swarm.status(LOSER).adoptions > 0, seconds - 10)
+    swarm.run_until(lambda: swarm[LOSER].status.adoptions > 0, seconds - 10)
     swarm.run_until(
-        lambda: all(status.participants == 3 for status in swarm.statuses()),
+        lambda: all(status.participants == 3 for status in swarm.statuses(HONEST)),
         began + seconds - swarm.now,
     )
-    assert swarm.status(0).own_steps - before >= rate_min * (swarm.now - began) / SPARSE["cycle_s"]
-    assert [status.adoptions for status in swarm.statuses()] == [0, 0, 1]
-    assert swarm.status(LOSER).held_back is None
+    assert swarm[0].status.own_steps - before >= rate_min * (swarm.now - began) / SPARSE["cycle_s"]
+    assert [status.adoptions for status in swarm.statuses(HONEST)] == [0, 0, 1]
+    assert swarm[LOSER].status.held_back is None
 
 
 def test_peer_that_claims_huge_work_and_never_offers_stops_nobody() -> None:
     swarm = split_under_attack()
-    swarm.attack(lambda: [HUGE_WORK], seconds=40, per_s=1)
+    attack(swarm, lambda: [HUGE_WORK], per_s=1)
     assert_survives(swarm, 40)
 
 
@@ -560,7 +549,7 @@ def test_peer_that_keeps_offering_and_never_serves_stops_nobody(withdraws: bool)
         messages.insert(0, Gone(digest))
     seconds = 40 if withdraws else 200
     swarm = split_under_attack()
-    swarm.attack(lambda: messages, seconds=seconds, per_s=5)
+    attack(swarm, lambda: messages, per_s=5)
     # Rounds get longer while a neighbor waits for its checkpoint.
     assert_survives(swarm, seconds, rate_min=0.9 if withdraws else 0.2)
 
@@ -579,5 +568,5 @@ def test_flood_of_comparisons_stops_nobody_and_fills_no_table() -> None:
         return [VersionVector(rows, kind, totals if is_last else None)]
 
     swarm = split_under_attack(ledger_logs_max=64)
-    swarm.attack(comparison, seconds=40, per_s=30)
+    attack(swarm, comparison, per_s=30)
     assert_survives(swarm, 40)

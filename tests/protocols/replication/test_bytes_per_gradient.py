@@ -8,24 +8,22 @@ from typing import Any
 import pytest
 
 from p2pnode.protocols.gossip.mode import GossipStatus
+from p2pnode.protocols.gossip.settings import GossipSettings
 from tests.support.core import gossip_mode
-from tests.support.ledger_swarm import LedgerSwarm, ledger_core
+from tests.support.fake_ledgers import LedgerNode, ledger_swarm
+from tests.support.swarm import Swarm
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize(("nodes", "size", "seconds"), [(8, 256, 30), (8, 16, 10)])
 def test_wire_cost_per_gradient_is_bounded(
     nodes: int, size: int, seconds: int, record_property: Callable[[str, object], None]
 ) -> None:
     """Measure the bytes per new entry and receiver, after the broadcast trees have formed.
 
-    All control frames count, plus 40 bytes of overhead each. Run pytest with `-s` to print the
-    figures.
+    All control frames count, plus 40 bytes of overhead each.
     """
-    swarm = LedgerSwarm(
-        {i: ledger_core(i, batch_entries=size, batch_wait_s=60.0) for i in range(nodes)}
-    )
-    swarm.join()
+    swarm = ledger_swarm(nodes, batch_entries=size, batch_wait_s=60.0)
     swarm.run(20 if size == 256 else 5)
     before = swarm.statuses()
     sent = dict(swarm.sent)
@@ -48,10 +46,6 @@ def test_wire_cost_per_gradient_is_bounded(
     }
     for name, value in figures.items():
         record_property(name, round(value, 4))
-    print(
-        f"{nodes} nodes, runs of {size}:",
-        *(f"{name} {value:.3f}" for name, value in figures.items()),
-    )
     assert grown("received_entries") == pytest.approx((nodes - 1) * entries, rel=0.1)
     assert figures["busiest_link"] < (2 if size == 256 else 12)
     assert figures["copies"] < 0.1
@@ -59,10 +53,8 @@ def test_wire_cost_per_gradient_is_bounded(
 
 def test_models_and_scalars_modes_run_together() -> None:
     """Each mode may have a job in progress, without disturbing the other."""
-    swarm = LedgerSwarm({i: ledger_core(i, models=True) for i in range(4)}, train=True)
-    swarm.join()
+    swarm = ledger_swarm(4, other_modes=[GossipSettings()])
     swarm.run(15)
-    swarm.pause()
     swarm.settle(20)
     seen = [core.status(swarm.now) for core in swarm.cores.values()]
     assert not any(status.faults for status in seen)
@@ -71,10 +63,7 @@ def test_models_and_scalars_modes_run_together() -> None:
 
 
 def test_node_without_models_mode_ignores_offers() -> None:
-    swarm = LedgerSwarm(
-        {0: ledger_core(0), 1: ledger_core(1), 2: ledger_core(2, models=True)}, train=True
-    )
-    swarm.join()
+    swarm = Swarm.started([LedgerNode(), LedgerNode(), LedgerNode(other_modes=[GossipSettings()])])
     swarm.run(10)
     seen: list[Any] = [core.status(swarm.now) for core in swarm.cores.values()]
     assert [status.sequence > 0 for status in seen] == [False, False, True]

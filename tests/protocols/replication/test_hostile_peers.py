@@ -37,18 +37,16 @@ from p2pnode.protocols.wire.limits import EDGE, LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Message, Neighbor, Ping, Pong
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
-from tests.support.core import SCOPE, Bench, identity, log_of
+from tests.support.core import SCOPE, Bench, bench_with, identity, log_of
 from tests.support.core_tables import check_tables
-from tests.support.ledger_swarm import signed, small, some_codes, sparse_entry
+from tests.support.fake_ledgers import signed, small, some_codes, sparse_entry
 
 AUTHORS = 60
 SETTINGS = ScalarsSettings("log", batch_entries=16, batch_wait_s=0.5)
 
 
-def make_bench(limits: Limits = LAPTOP) -> Bench:
-    bench = Bench(limits=limits, scalars=SETTINGS)
-    bench.tick()
-    return bench
+def push(*batches: SignedBatch) -> SignedBatches:
+    return SignedBatches(batches, BatchesKind.PUSH)
 
 
 class Attackers:
@@ -60,11 +58,9 @@ class Attackers:
         self.counts = dict.fromkeys(range(100, 100 + AUTHORS), 0)
 
     def tag(self) -> bytes:
-        scalars = self.bench.ledger
-        assert scalars is not None
         known = self.draw.random() < 0.7
         return (
-            scalars.ledger.tag(log_of(100 + self.draw.randrange(AUTHORS)))
+            self.bench.ledger.ledger.tag(log_of(100 + self.draw.randrange(AUTHORS)))
             if known
             else self.draw.randbytes(20)
         )
@@ -125,7 +121,7 @@ class Attackers:
                 return Prune(tuple(self.tag() for _ in range(1 + draw.randrange(5))))
             case 4:
                 fork = signed(100 + draw.randrange(5), 0, some_codes(48, draw.random()))
-                return SignedBatches((fork,), BatchesKind.PUSH)
+                return push(fork)
             case 6:
                 return draw.choice(
                     (
@@ -169,7 +165,7 @@ def test_tables_stay_bounded_under_fuzzed_messages(limits: Limits) -> None:
         ledger_logs_max=40,
         ledger_bytes_max=20_000,
     )
-    bench = make_bench(tight)
+    bench = bench_with(limits=tight, scalars=SETTINGS)
     attackers = Attackers(bench, 1)
     draw = random.Random(2)
     sent_count = 0
@@ -191,7 +187,6 @@ def test_tables_stay_bounded_under_fuzzed_messages(limits: Limits) -> None:
         if step % 5 == 0:
             check_tables(bench.core)
     status = bench.ledger.status()
-    assert status is not None
     assert sent_count > 600
     assert status.entries > 200
     assert status.compactions
@@ -199,61 +194,49 @@ def test_tables_stay_bounded_under_fuzzed_messages(limits: Limits) -> None:
 
 
 def test_penalizes_forgery_but_not_forwarding_a_fork() -> None:
-    bench = make_bench()
-    bench.befriend(1, 2, 3)
-    bench.say(
-        1,
-        SignedBatches(
-            (replace(signed(9, 0, some_codes(16, "a")), signature=bytes(64)),), BatchesKind.PUSH
-        ),
-    )
+    bench = bench_with(1, 2, 3, scalars=SETTINGS)
+    bench.say(1, push(replace(signed(9, 0, some_codes(16, "a")), signature=bytes(64))))
     assert bench.score(1) == PENALTY_SIGNATURE
     for count in (16, 32):
-        bench.say(3, SignedBatches((signed(9, 0, some_codes(count, count)),), BatchesKind.PUSH))
+        bench.say(3, push(signed(9, 0, some_codes(count, count))))
     assert bench.score(3) == 0
 
 
 def test_requests_a_gap_and_keeps_later_batches() -> None:
-    bench = make_bench()
-    bench.befriend(1, 2)
+    bench = bench_with(1, 2, scalars=SETTINGS)
     bench.say(1, VersionVector((), VectorKind.AGREE))
     batches = [signed(9, 16 * i, some_codes(16, i)) for i in range(4)]
-    bench.say(1, SignedBatches((batches[0],), BatchesKind.PUSH))
+    bench.say(1, push(batches[0]))
     assert [type(message) for message in bench.said(2)] == [VersionVector], (
         "the peer is notified of a new author, and may request it"
     )
-    bench.say(2, SignedBatches((batches[0],), BatchesKind.PUSH))
+    bench.say(2, push(batches[0]))
     assert [type(message) for message in bench.said(2)] == [Prune]
-    bench.say(1, SignedBatches((batches[1],), BatchesKind.PUSH))
+    bench.say(1, push(batches[1]))
     assert not bench.said(2), "once"
-    bench.say(1, SignedBatches((batches[3],), BatchesKind.PUSH))
+    bench.say(1, push(batches[3]))
     (ask,) = bench.said(1)
     assert isinstance(ask, BatchRequest)
     assert [places for _, *places in ask.wants] == [[32, 48]]
     bench.say(1, SignedBatches((batches[2],), BatchesKind.END))
     assert not bench.said(1)
     status = bench.ledger.status()
-    assert status is not None
     assert (status.entries, status.missing, status.copies) == (64, 0, 1)
 
 
 def test_waits_for_a_push_before_requesting() -> None:
-    bench = make_bench()
-    bench.befriend(1, 2)
-    bench.say(1, SignedBatches((signed(9, 0, some_codes(16, 0)),), BatchesKind.PUSH))
+    bench = bench_with(1, 2, scalars=SETTINGS)
+    bench.say(1, push(signed(9, 0, some_codes(16, 0))))
     row = AuthorSummary(bench.ledger.ledger.tag(log_of(9)), 0, 32, bytes(16))
     bench.say(2, VersionVector((row,), VectorKind.AGREE))
-    assert not [message for message in bench.said(2) if isinstance(message, BatchRequest)], (
-        "peer 1 may be pushing it"
-    )
+    assert not bench.sent(BatchRequest, 2), "peer 1 may be pushing it"
     bench.wait(IN_FLIGHT_S + 2 * HANDSHAKE_S_MAX)
-    ask = next(message for message in bench.said(2, bench.all) if isinstance(message, BatchRequest))
+    ask = next(message for message in bench.sent(BatchRequest, 2, bench.all))
     assert ask.wants == ((row.tag, 16, COUNT_MAX),)
 
 
 def test_answer_fits_the_window_and_resubscribes_the_peer() -> None:
-    bench = make_bench()
-    bench.befriend(1, 2)
+    bench = bench_with(1, 2, scalars=SETTINGS)
 
     def pong(after: float = 0.01) -> None:
         for message in bench.said(2):
@@ -261,24 +244,18 @@ def test_answer_fits_the_window_and_resubscribes_the_peer() -> None:
                 bench.say(2, Pong(message.token), after=after)
 
     for i in range(400):
-        bench.say(
-            1,
-            SignedBatches((signed(9, 1024 * i, some_codes(1024, i)),), BatchesKind.PUSH),
-            after=0.02,
-        )
+        bench.say(1, push(signed(9, 1024 * i, some_codes(1024, i))), after=0.02)
         pong()
-    scalars = bench.ledger
-    assert scalars is not None
-    tag = scalars.ledger.tag(log_of(9))
+    tag = bench.ledger.ledger.tag(log_of(9))
     bench.say(2, BatchRequest(((tag, 1024 * 400, COUNT_MAX),)))
     pong()
     bench.say(2, Prune((tag,)))
-    bench.say(1, SignedBatches((signed(9, 1024 * 400, some_codes(16, "x")),), BatchesKind.PUSH))
+    bench.say(1, push(signed(9, 1024 * 400, some_codes(16, "x"))))
     assert not bench.said(2)
     frames = []
     for _ in range(12):
         bench.say(2, BatchRequest(((tag, 0, COUNT_MAX), (bytes(20), 0, COUNT_MAX))), after=0.1)
-        parts = [message.kind for message in bench.said(2) if isinstance(message, SignedBatches)]
+        parts = [message.kind for message in bench.sent(SignedBatches, 2)]
         assert parts == [BatchesKind.ANSWER] * (len(parts) - 1) + [BatchesKind.FULL]
         frames.append(len(parts))
         pong(after=20.0)
@@ -287,9 +264,7 @@ def test_answer_fits_the_window_and_resubscribes_the_peer() -> None:
     for _ in range(12):
         bench.say(2, BatchRequest(((tag, 0, 1),)), after=1.0)
         pong()
-    bench.say(
-        1, SignedBatches((signed(9, 1024 * 400 + 16, some_codes(16, "y")),), BatchesKind.PUSH)
-    )
+    bench.say(1, push(signed(9, 1024 * 400 + 16, some_codes(16, "y"))))
     assert [type(message) for message in bench.said(2)] == [SignedBatches]
     effects = [bench.say(2, BatchRequest(((tag, 0, COUNT_MAX),))) for _ in range(100)]
     assert sum(map(len, effects)) < 60 * LAPTOP.answer_frames_max, (
@@ -298,8 +273,7 @@ def test_answer_fits_the_window_and_resubscribes_the_peer() -> None:
 
 
 def test_forgets_claims_that_a_peer_cannot_serve() -> None:
-    bench = make_bench()
-    bench.befriend(1)
+    bench = bench_with(1, scalars=SETTINGS)
     bench.say(
         1,
         VersionVector((AuthorSummary(bytes(range(20)), 0, 1 << 40, bytes(16)),), VectorKind.AGREE),
@@ -307,11 +281,9 @@ def test_forgets_claims_that_a_peer_cannot_serve() -> None:
     (ask,) = bench.said(1)
     assert isinstance(ask, BatchRequest)
     status = bench.ledger.status()
-    assert status is not None
     assert status.missing == 1 << 40
     bench.say(1, SignedBatches((), BatchesKind.END), after=0.1)
     status = bench.ledger.status()
-    assert status is not None
     assert status.missing == 0
     assert not bench.said(1)
 
@@ -328,8 +300,7 @@ def test_false_claim_about_the_local_log_does_not_stop_training(
     answer: Message,
 ) -> None:
     """The claim is plausible after a restored backup, but the node waits only for a while."""
-    bench = make_bench()
-    bench.befriend(1)
+    bench = bench_with(1, scalars=SETTINGS)
     claim = VersionVector(
         (AuthorSummary(bench.ledger.ledger.tag(log_of(0)), 0, 1 << 20, bytes(16)),),
         VectorKind.AGREE,
@@ -346,8 +317,7 @@ def test_false_claim_about_the_local_log_does_not_stop_training(
 
 
 def test_slow_answer_does_not_block_other_peers() -> None:
-    bench = make_bench()
-    bench.befriend(1, 2)
+    bench = bench_with(1, 2, scalars=SETTINGS)
     claim = VersionVector(
         (AuthorSummary(bench.ledger.ledger.tag(log_of(9)), 0, 1024, bytes(16)),), VectorKind.AGREE
     )
@@ -358,16 +328,14 @@ def test_slow_answer_does_not_block_other_peers() -> None:
             1, SignedBatches((signed(8, 0, some_codes(1, "a")),), BatchesKind.ANSWER), after=0.9
         )
         bench.tick()
-    assert any(isinstance(message, BatchRequest) for message in bench.said(2, bench.all))
+    assert bench.sent(BatchRequest, 2, bench.all)
 
 
 @pytest.mark.realtime
 def test_requests_and_claims_cost_little_cpu_time() -> None:
     """Regression test: a frame that repeated authors took 2 s to pack or hash their batches."""
     code = SparseCode(2000)
-    bench = Bench(scalars=SparseSettings(code.name))
-    bench.tick()
-    bench.befriend(1, 2)
+    bench = bench_with(1, 2, scalars=SparseSettings(code.name))
     payload = code.pack(sparse_entry(code, 0))
     batches = [sign_batch(identity(9), SCOPE, step, 1, payload) for step in range(799)]
     for group in split_into_frames(batches, LAPTOP):
@@ -375,7 +343,7 @@ def test_requests_and_claims_cost_little_cpu_time() -> None:
     tag = bench.ledger.ledger.tag(log_of(9))
     for _ in range(30):  # The peer answers quickly, so its window is large.
         bench.say(2, BatchRequest(((tag, 0, COUNT_MAX),)), after=0.1)
-        for ping in [message for message in bench.said(2) if isinstance(message, Ping)]:
+        for ping in bench.sent(Ping, 2):
             bench.say(2, Pong(ping.token), after=0.001)
     question = BatchRequest(((tag, 0, 0),) * ASK_ITEMS_MAX)
     assert min(cpu_s(bench, question) for _ in range(3)) < 0.02

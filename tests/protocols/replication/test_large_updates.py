@@ -11,7 +11,7 @@ from p2pnode.protocols.ledger.log_table import MEMORY_LEVELS
 from p2pnode.protocols.ledger.settings import adapt_limits
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.limits import LAPTOP
-from tests.support.ledger_swarm import TINY, LedgerSwarm
+from tests.support.fake_ledgers import TINY, ledger_swarm
 
 PARTS = 5
 
@@ -43,18 +43,17 @@ def test_a_small_model_keeps_the_default_limits() -> None:
 def test_history_is_kept_only_while_a_peer_is_absent() -> None:
     lean_bytes = 30_000
     limits = replace(LAPTOP, ledger_lean_bytes_max=lean_bytes, full_history_s=60.0)
-    swarm = LedgerSwarm.of(3, sparse=TINY, cycle_s=0.5, limits=limits)
+    swarm = ledger_swarm(3, sparse=TINY, cycle_s=0.5, limits=limits)
     swarm.run(20)
-    assert swarm.status(0).compactions
-    assert swarm.status(0).memory_bytes < lean_bytes
+    assert swarm[0].status.compactions
+    assert swarm[0].status.memory_bytes < lean_bytes
 
-    swarm.pause()
     swarm.settle(20)
-    swarm.part([0, 1], [2])
-    swarm.pause(False)
+    swarm.partition([0, 1], [2])
+    swarm.pause_all(False)
     swarm.frozen.add(2)
     swarm.run(40)
-    assert swarm.status(0).memory_bytes > 2 * lean_bytes
+    assert swarm[0].status.memory_bytes > 2 * lean_bytes
     swarm.run(40)
-    assert swarm.status(0).memory_bytes < lean_bytes
+    assert swarm[0].status.memory_bytes < lean_bytes
     assert not swarm.effects(fx.SaveSum), "compaction writes nothing"

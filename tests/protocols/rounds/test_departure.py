@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import math
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.rounds.status import DepartureStatus
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.identity import peer_text
-from p2pnode.status.progress import SwarmProgress, collect_progress
-from tests.support.core import identity, ledger_mode, log_of
-from tests.support.ledger_swarm import LedgerSwarm
+from p2pnode.status.progress import collect_progress
+from tests.support.core import identity, log_of
+from tests.support.fake_ledgers import LedgerNode, ledger_swarm
 
 SMALL = SparseCode(1000)
 LARGE = SparseCode(400_000)
@@ -23,36 +21,12 @@ LAST_UPDATES = 12
 SLOW_CYCLE_S = 1000.0  # No regular round starts during a test, except for the first.
 
 
-class FinishingSwarm(LedgerSwarm):
-    """After `finish`, a node's trainer has `LAST_UPDATES` more updates."""
+class FinishingNode(LedgerNode):
+    updates_left = math.inf
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self.updates_left: Counter[int] = Counter()
-        super().__init__(*args, **kwargs)
-
-    def finish(self, number: int) -> None:
-        self.updates_left[number] = LAST_UPDATES
-        self.at(self.now, number, ev.Finish())
-        self.run(0.001)
-
-    def departure(self, number: int) -> DepartureStatus:
-        departure = self.status(number).departure
-        assert departure is not None
-        return departure
-
-    def progress(self, number: int) -> SwarmProgress:
-        return collect_progress(
-            self.cores[number].status(self.now), peer_text(identity(number).peer)
-        )
-
-    def count(self, number: int, *, author: int) -> int:
-        return ledger_mode(self.cores[number]).ledger.count(log_of(author))
-
-    def _train(self, number: int, job: fx.TakeSteps) -> tuple[float, ev.Event]:
-        if number in self.updates_left:
-            job = job if self.updates_left[number] > 0 else replace(job, count=0)
-            self.updates_left[number] -= 1
-        return super()._train(number, job)
+    def train(self, job: fx.TakeSteps) -> tuple[float, ev.Event]:
+        self.updates_left -= 1
+        return super().train(job if self.updates_left >= 0 else replace(job, count=0))
 
 
 @pytest.mark.parametrize(
@@ -63,18 +37,21 @@ class FinishingSwarm(LedgerSwarm):
 def test_last_updates_skip_the_schedule_and_count_as_delivered_once_they_have_arrived(
     code: SparseCode, bytes_per_s: float
 ) -> None:
-    swarm = FinishingSwarm.of(2, sparse=code, cycle_s=SLOW_CYCLE_S)
+    swarm = ledger_swarm(2, FinishingNode, sparse=code, cycle_s=SLOW_CYCLE_S)
     swarm.bytes_per_s = bytes_per_s
     swarm.run(20)
-    before = swarm.count(0, author=0)
-    swarm.finish(0)
-    swarm.run_until(lambda: swarm.departure(0).is_published, 5, step_s=0.01)
-    assert swarm.count(0, author=0) == before + LAST_UPDATES * code.slices
+    before = swarm[0].ledger.count(log_of(0))
+    swarm[0].updates_left = LAST_UPDATES
+    swarm.post(0, ev.Finish())
+    swarm.run(0.001)
+    swarm.run_until(lambda: swarm[0].status.departure.is_published, 5, step_s=0.01)
+    assert swarm[0].ledger.count(log_of(0)) == before + LAST_UPDATES * code.slices
     transfer_s = LAST_UPDATES * code.update_bytes / bytes_per_s
-    swarm.run_until(lambda: swarm.departure(0).is_delivered, 3 + 2 * transfer_s, step_s=0.01)
-    assert swarm.count(1, author=0) == swarm.count(0, author=0)
-    assert swarm.progress(0).online == (peer_text(identity(1).peer),)
+    swarm.run_until(lambda: swarm[0].status.departure.is_delivered, 3 + 2 * transfer_s, step_s=0.01)
+    assert swarm[1].ledger.count(log_of(0)) == swarm[0].ledger.count(log_of(0))
+    progress = collect_progress(swarm[0].core.status(swarm.now), peer_text(identity(0).peer))
+    assert progress.online == (peer_text(identity(1).peer),)
 
-    rounds = swarm.status(0).rounds
+    rounds = swarm[0].status.rounds
     swarm.run(2 * SLOW_CYCLE_S)
-    assert swarm.status(0).rounds == rounds
+    assert swarm[0].status.rounds == rounds

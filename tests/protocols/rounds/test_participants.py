@@ -14,8 +14,9 @@ from p2pnode.protocols.wire.entries import CHAIN_BYTES, PrefixHash
 from p2pnode.protocols.wire.identity import log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.core import identity
-from tests.support.ledger_swarm import LedgerSwarm, sparse_entry
+from tests.support.fake_ledgers import ledger_swarm, sparse_entry
 from tests.support.ledgers import SCOPE, vector_of
+from tests.support.swarm import Swarm
 
 CODE = SparseCode(2000)
 LIMITS = adapt_limits(CODE, LAPTOP)
@@ -37,7 +38,7 @@ def filled(me: int = ME) -> Participants:
     return participants
 
 
-def counts(swarm: LedgerSwarm) -> list[int]:
+def counts(swarm: Swarm) -> list[int]:
     return [status.participants for status in swarm.statuses()]
 
 
@@ -67,11 +68,10 @@ def test_one_long_absence_is_not_a_slow_round() -> None:
 
 @pytest.mark.parametrize("cycle_s", [1.0, 30.0])
 def test_count_follows_departures_within_a_few_rounds(cycle_s: float) -> None:
-    swarm = LedgerSwarm.of(5, sparse=CODE, cycle_s=cycle_s)
+    swarm = ledger_swarm(5, sparse=CODE, cycle_s=cycle_s)
     swarm.run(5.5 * cycle_s)
     assert counts(swarm) == [5] * 5
-    for number in (2, 3, 4):
-        swarm.crash(number)
+    swarm.stop(2, 3, 4)
     swarm.run(cycle_s)
     assert counts(swarm) == [5, 5], "one missed round is no departure"
     swarm.run((SILENT_ROUNDS_MAX + 1) * cycle_s)
@@ -80,14 +80,13 @@ def test_count_follows_departures_within_a_few_rounds(cycle_s: float) -> None:
 
 
 def test_restarted_node_counts_only_active_members() -> None:
-    swarm = LedgerSwarm.of(5, sparse=CODE, cycle_s=1.0)
+    swarm = ledger_swarm(5, sparse=CODE, cycle_s=1.0)
     swarm.run(6)
-    for number in range(5):
-        swarm.crash(number)
-    swarm.restart(0)
+    swarm.stop(*range(5))
+    swarm.start(0)
     swarm.run(2)
-    assert (swarm.status(0).authors, counts(swarm)) == (5, [1])
-    swarm.restart(1)
+    assert (swarm[0].status.authors, counts(swarm)) == (5, [1])
+    swarm.start(1)
     swarm.run(3 + SILENT_ROUNDS_MAX)
     assert counts(swarm) == [2, 2]
 

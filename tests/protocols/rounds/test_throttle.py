@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from typing import get_args
-
 import pytest
 
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.replication.messages import LedgerMessage, VectorKind, VersionVector
+from p2pnode.protocols.replication.messages import VectorKind, VersionVector
 from p2pnode.protocols.rounds.participants import ROUND_S_MIN, SILENT_ROUNDS_MAX
 from p2pnode.protocols.sparse.code import SLICE, SparseCode
-from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.entries import AuthorSummary
-from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP
-from tests.support.core import identity, ledger_mode, log_of
-from tests.support.ledger_swarm import LedgerSwarm
+from tests.support.core import ledger_mode, log_of
+from tests.support.fake_ledgers import ledger_swarm, mute
+from tests.support.swarm import Swarm
 
 # At the last size, an entry exceeds the initial congestion window.
 SMALL = SparseCode(16)
@@ -23,32 +20,21 @@ LARGE = SparseCode(SLICE)
 CYCLE_S = 0.25
 
 
-class SparseSwarm(LedgerSwarm):
-    """Cores in `sparse` mode.
-
-    Nodes in `mute` report nothing about their ledgers. No frame arrives before `stalled_until`.
-    """
-
-    mute: int | None = None
-    stalled_until = 0.0
-
-    def _deliver(self, number: int, peer: PeerId, data: bytes) -> None:
-        if self.now < self.stalled_until:
-            self.at(self.stalled_until, self._number[peer], ev.Frame(identity(number).peer, data))
-        elif number != self.mute or not isinstance(decode(data, LAPTOP), get_args(LedgerMessage)):
-            super()._deliver(number, peer, data)
-
-    def own_entries(self) -> list[int]:
-        return [ledger_mode(core).status().own_steps for core in self.cores.values()]
+def own_entries(swarm: Swarm) -> list[int]:
+    return [status.own_steps for status in swarm.statuses()]
 
 
-def swarm_that_learned(
-    count: int, code: SparseCode = SMALL, cycle_s: float = CYCLE_S
-) -> SparseSwarm:
+def rounds_in(swarm: Swarm, seconds: float) -> list[int]:
+    before = own_entries(swarm)
+    swarm.run(seconds)
+    return [now - then for now, then in zip(own_entries(swarm), before, strict=True)]
+
+
+def swarm_that_learned(count: int, code: SparseCode = SMALL, cycle_s: float = CYCLE_S) -> Swarm:
     """Return an idle, connected swarm whose nodes have the same ledger."""
-    swarm: SparseSwarm = SparseSwarm.of(count, sparse=code, cycle_s=cycle_s)
+    swarm = ledger_swarm(count, sparse=code, cycle_s=cycle_s)
     swarm.run(20)
-    swarm.pause(True)
+    swarm.pause_all(True)
     swarm.run(20)
     assert len({ledger_mode(core).ledger.digest for core in swarm.cores.values()}) == 1
     return swarm
@@ -63,34 +49,26 @@ def test_publishing_resumes_after_links_break(count: int) -> None:
         for other in range(number):
             swarm.cut(number, other)
     swarm.run(60)
-    before = swarm.own_entries()
-    swarm.pause(False)
-    swarm.run(20 * CYCLE_S)
-    assert all(now >= then + 10 for now, then in zip(swarm.own_entries(), before, strict=True)), (
-        swarm.own_entries()
-    )
+    swarm.pause_all(False)
+    assert min(rounds_in(swarm, 20 * CYCLE_S)) >= 10
 
 
 @pytest.mark.long
 def test_peer_that_never_requests_delays_publishing_only_briefly() -> None:
     swarm = swarm_that_learned(2)
-    then = ledger_mode(swarm.cores[0]).ledger.logs[log_of(0)].row
-    swarm.pause(False)
+    then = swarm[0].ledger.logs[log_of(0)].row
+    swarm.pause_all(False)
     swarm.run(1)
-    swarm.pause(True)
+    swarm.pause_all(True)
     swarm.run(1)
-    swarm.mute = 1
+    mute(swarm, 1)
     swarm.cut(0, 1)
     swarm.run(20)
-    swarm.at(
-        swarm.now,
-        0,
-        ev.Frame(identity(1).peer, encode(VersionVector((then,), VectorKind.AGREE))),
-    )
-    before = swarm.own_entries()[0]
-    swarm.pause(False)
+    swarm.inject(1, 0, VersionVector((then,), VectorKind.AGREE))
+    before = own_entries(swarm)[0]
+    swarm.pause_all(False)
     swarm.run(LAPTOP.silence_s_max)
-    assert swarm.own_entries()[0] > before
+    assert own_entries(swarm)[0] > before
 
 
 @pytest.mark.long
@@ -100,69 +78,59 @@ def test_single_peers_claim_does_not_block_training() -> None:
     Regression test: a claim blocked a node for a minute, and trickled answers for hours.
     """
     swarm = swarm_that_learned(4)
-    swarm.pause(False)
+    swarm.pause_all(False)
     swarm.run(5)
-    swarm.mute = 1
-    ledger = ledger_mode(swarm.cores[0]).ledger
-    before = swarm.own_entries()[0]
+    mute(swarm, 1)
+    ledger = swarm[0].ledger
+    before = own_entries(swarm)[0]
     claims = [
         AuthorSummary(ledger.tag(log_of(author)), base, 1 << 40, bytes(16))
         for author, base in ((0, 0), (8, 0), (9, 1 << 20))
     ]
     for turn in range(60):
         claim = VersionVector((claims[turn % 3],), VectorKind.AGREE)
-        swarm.at(swarm.now + turn / 3, 0, ev.Frame(identity(1).peer, encode(claim)))
+        swarm.inject(1, 0, claim, delay_s=turn / 3)
     swarm.run(20)
-    assert swarm.own_entries()[0] >= before + 0.95 * 20 / CYCLE_S
+    assert own_entries(swarm)[0] >= before + 0.95 * 20 / CYCLE_S
 
 
 def test_publishing_resumes_soon_after_a_network_stall() -> None:
     """The pongs sent during the stall are late, and none follow until more is published."""
     cycle_s = 10.0
     swarm = swarm_that_learned(3, LARGE, cycle_s)
-    swarm.pause(False)
+    swarm.pause_all(False)
     swarm.run(cycle_s)
-    swarm.stalled_until = swarm.now + 1.4 * cycle_s  # Each node produces one entry in this time.
+    for number in range(3):  # Each node produces one entry in this time.
+        swarm.interrupt(number, 1.4 * cycle_s, is_silent=True)
     swarm.run(1.4 * cycle_s)
-    before = swarm.own_entries()
-    swarm.run(3 * cycle_s)
-    assert all(now > then for now, then in zip(swarm.own_entries(), before, strict=True)), (
-        swarm.own_entries()
-    )
-
-
-def rounds_in(swarm: SparseSwarm, seconds: float) -> list[int]:
-    before = swarm.own_entries()
-    swarm.run(seconds)
-    return [now - then for now, then in zip(swarm.own_entries(), before, strict=True)]
+    assert min(rounds_in(swarm, 3 * cycle_s)) > 0
 
 
 @pytest.mark.long
 def test_early_rounds_follow_the_slowest_member() -> None:
     swarm = swarm_that_learned(3, cycle_s=1.0)
-    swarm.pause(False)
+    swarm.pause_all(False)
     for number in (0, 1):
-        swarm.at(swarm.now, number, ev.ModelImproving(True))
+        swarm.post(number, ev.ModelImproving(True))
     ours, _, slow = rounds_in(swarm, 20)
     assert 19 <= slow <= ours <= slow + 4
-    swarm.at(swarm.now, 2, ev.ModelImproving(True))
+    swarm.post(2, ev.ModelImproving(True))
     assert min(rounds_in(swarm, 20)) > 5 * slow
-    swarm.at(swarm.now, 2, ev.Pause(True))
+    swarm.post(2, ev.Pause(True))
     assert rounds_in(swarm, 2)[0] <= 5, "a silent member may be behind a slow link"
     swarm.run(SILENT_ROUNDS_MAX * ROUND_S_MIN)
     assert rounds_in(swarm, 5)[0] > 5 * 5, "it has left"
-    swarm.at(swarm.now, 0, ev.ModelImproving(False))
+    swarm.post(0, ev.ModelImproving(False))
     assert rounds_in(swarm, 20)[0] <= 22
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_dense_updates_of_a_large_model_are_replicated_and_compacted() -> None:
     """A round of one author is 64 entries, 0.1 MB on the wire, and the ledger holds 12 MB."""
     code = SparseCode(1 << 20)
-    swarm = SparseSwarm.of(3, limits=EDGE, sparse=code, cycle_s=10.0)
-    swarm.run_until(lambda: swarm.status(0).compactions, 400, step_s=20)
-    swarm.pause()
+    swarm = ledger_swarm(3, limits=EDGE, sparse=code, cycle_s=10.0)
+    swarm.run_until(lambda: swarm[0].status.compactions, 400, step_s=20)
     swarm.settle(60)
-    assert min(swarm.own_entries()) >= 10 * code.slices
+    assert min(own_entries(swarm)) >= 10 * code.slices
     for status in swarm.statuses():
         assert (status.compactions, status.adoptions) == (1, 0)

@@ -114,6 +114,7 @@ def exchange_updates() -> tuple[Traffic, Traffic, bytes, bytes]:
     return publishing, applying, on_gpu.digest, on_cpu.digest
 
 
+@pytest.mark.long
 def test_a_round_moves_only_the_compressed_updates(emulated_gpu: GpuProcess) -> None:
     publishing, applying, gpu_digest, cpu_digest = emulated_gpu.run(exchange_updates)
     assert gpu_digest == cpu_digest

@@ -18,7 +18,7 @@ from p2pnode.protocols.transfer.blob_server import (
 from p2pnode.protocols.wire.limits import LAPTOP, OWN_MODELS_KEPT
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree, chunk_count
 from p2pnode.protocols.wire.messages import Gone, Want
-from tests.support.core import Bench, blob, digest_of, identity
+from tests.support.core import Bench, bench_with, blob, digest_of, identity
 
 CHUNKS = 6
 BIG = (CHUNKS - 1) * CHUNK_BYTES + 100
@@ -27,9 +27,7 @@ A = identity(1).peer
 
 def serving() -> Bench:
     """A core that serves its first model of six chunks to node 1."""
-    bench = Bench(size=BIG)
-    bench.tick()
-    bench.befriend(1, 2)
+    bench = bench_with(1, 2, size=BIG)
     bench.round("big", BIG)
     return bench
 
@@ -71,9 +69,7 @@ def test_serving_quota_survives_reconnects() -> None:
 
 def test_fast_reader_is_exempt_from_the_rate_limit_but_useless_wants_are_not() -> None:
     limits = replace(LAPTOP, frames_per_s_max=1.0, frames_burst_max=4.0)
-    bench = Bench(size=BIG, limits=limits)
-    bench.tick()
-    bench.befriend(1, 2)
+    bench = bench_with(1, 2, size=BIG, limits=limits)
     bench.round("big", BIG)
     for index in [*range(CHUNKS)] * LAPTOP.serve_factor_max:
         bench.say(1, Want(digest_of("big", BIG), index, 1))
@@ -131,9 +127,7 @@ def test_unread_models_are_eventually_dropped() -> None:
 
 def test_full_server_drops_unread_models_first() -> None:
     """This happens when a reader's link keeps breaking while new models are published."""
-    bench = Bench(size=BIG, limits=replace(LAPTOP, serve_factor_max=100))
-    bench.tick()
-    bench.befriend(1)
+    bench = bench_with(1, size=BIG, limits=replace(LAPTOP, serve_factor_max=100))
     bench.round("big", BIG)
     for number in range(3 * LAPTOP.serve_models_max):
         bench.round(number, BIG)

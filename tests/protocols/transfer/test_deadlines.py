@@ -13,7 +13,8 @@ from p2pnode.protocols.transfer.transfers import PENALTY_STALLED
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, chunk_count
 from p2pnode.protocols.wire.messages import Gone, Have, Ping, Want
-from tests.support.core import Bench, digest_of, offer_of
+from tests.support.core import Bench, bench_with, digest_of, offer_of
+from tests.support.transfers import pass_time
 
 SLOW_CHUNK_S = CHUNK_BYTES / (64_000 / 8)  # 32.8 s at 64 kbit/s
 DELAY_S = 0.8
@@ -57,16 +58,9 @@ class Slow:
         self.take_wants()
         while self.queue and bench.now < end:
             asked, number, digest, index = self.queue.popleft()
-            self._wait(max(0.0, asked - bench.now) + self.chunk_s)
+            pass_time(bench, max(0.0, asked - bench.now) + self.chunk_s, 1, 2)
             bench.chunk(number, self.names[digest], index, SIZE)
             self.take_wants()
-
-    def _wait(self, seconds: float) -> None:
-        end = self.bench.now + seconds
-        while self.bench.now < end:
-            self.bench.wait(min(2.0, end - self.bench.now))
-            for number in (1, 2):
-                self.bench.say(number, Ping(1))
 
 
 @pytest.mark.long
@@ -75,17 +69,15 @@ def test_slow_link_completes_a_model_that_fixed_timeouts_would_drop() -> None:
 
     With three other fetches, each waits minutes for a chunk.
     """
-    bench = Bench(size=SIZE)
-    bench.tick()
-    bench.befriend(1)
+    bench = bench_with(1, size=SIZE)
     names: dict[Digest, object] = {digest_of((n, 1), SIZE): (n, 1) for n in (1, 2, 8, 9)}
     bench.say(1, offer_of(1, 1, size=SIZE))
     for author in (2, 8, 9):
         leave_model_with(bench, 1, author, SIZE)
-    assert bench.core.status(bench.now).fetches == 4
+    assert bench.status.fetches == 4
     line = Slow(bench, names, SLOW_CHUNK_S, 1)
     line.run(1e5)
-    seen = bench.core.status(bench.now)
+    seen = bench.status
     assert bench.gossip.models_ready == 4
     assert bench.now > 4 * LAPTOP.offer_age_s_max
     assert bench.score(1) == 0
@@ -95,9 +87,7 @@ def test_slow_link_completes_a_model_that_fixed_timeouts_would_drop() -> None:
 
 def fast(*others: int) -> Bench:
     """Return a core that received ten chunks from node 1, 10 ms apart, and then nothing."""
-    bench = Bench(size=SIZE)
-    bench.tick()
-    bench.befriend(1, *others)
+    bench = bench_with(1, *others, size=SIZE)
     bench.say(1, offer_of(1, 1, size=SIZE))
     for index in range(10):
         bench.now += 0.01
@@ -119,15 +109,15 @@ def alive(bench: Bench, seconds: float, *numbers: int) -> list[fx.Effect]:
 def test_dead_source_on_a_fast_link_is_replaced_within_seconds() -> None:
     bench = fast(2)
     alive(bench, 2 * CHUNK_GAP_S_MIN + 1, 1, 2)
-    assert [(w.first, w.count) for w in bench.said(1, bench.all) if isinstance(w, Want)][-1] == (
+    assert [(w.first, w.count) for w in bench.sent(Want, 1, bench.all)][-1] == (
         10,
         1,
     ), "the request is repeated once"
-    seen = bench.core.status(bench.now)
+    seen = bench.status
     assert (seen.fetches, seen.parked) == (0, 1), "the slot is free again"
     assert bench.score(1) == 0, "a few seconds of silence are not penalized"
     bench.say(2, Have(digest_of((1, 1), SIZE)))
-    assert [(w.first, w.count) for w in bench.said(2) if isinstance(w, Want)] == [(10, 10)]
+    assert [(w.first, w.count) for w in bench.sent(Want, 2)] == [(10, 10)]
     alive(bench, LAPTOP.chunk_gap_s_max, 1, 2)
     assert bench.score(1) == pytest.approx(PENALTY_STALLED, rel=0.1), (
         "a minute of silence is penalized"
@@ -137,7 +127,7 @@ def test_dead_source_on_a_fast_link_is_replaced_within_seconds() -> None:
 def test_busy_source_resumes_without_a_penalty() -> None:
     bench = fast()
     alive(bench, CHUNK_GAP_S_MIN + 5, 1)
-    assert bench.core.status(bench.now).parked == 1
+    assert bench.status.parked == 1
     for index in range(10, CHUNKS):
         bench.chunk(1, (1, 1), index, SIZE)
         if bench.gossip.models_ready:
@@ -145,35 +135,31 @@ def test_busy_source_resumes_without_a_penalty() -> None:
     assert bench.gossip.models_ready == 1
     alive(bench, 2 * LAPTOP.chunk_gap_s_max, 1)
     assert bench.score(1) == 0
-    assert bench.core.status(bench.now).chunks_late == 0
+    assert bench.status.chunks_late == 0
 
 
 @pytest.mark.parametrize("size", [2000, SIZE])
 def test_lost_request_is_repeated(size: int) -> None:
     """The source may have dropped it under load. Small models have shorter timeouts."""
-    bench = Bench(size=size)
-    bench.tick()
-    bench.befriend(1)
+    bench = bench_with(1, size=size)
     first = bench.say(1, offer_of(1, 1, size=size))
-    assert [m.first for m in bench.said(1, first) if isinstance(m, Want)] == [0]
+    assert [m.first for m in bench.sent(Want, 1, first)] == [0]
     later = alive(bench, CHUNK_GAP_S_MIN + 2 if size == 2000 else LAPTOP.chunk_gap_s_max + 1, 1)
-    assert [(m.first, m.count) for m in bench.said(1, later) if isinstance(m, Want)] == [(0, 1)], (
+    assert [(m.first, m.count) for m in bench.sent(Want, 1, later)] == [(0, 1)], (
         "a single small request is sent"
     )
     for index in range(chunk_count(size)):
         bench.chunk(1, (1, 1), index, size)
-    seen = bench.core.status(bench.now)
+    seen = bench.status
     assert (bench.gossip.models_ready, seen.chunks_late, bench.score(1)) == (1, 0, 0)
 
 
 def test_late_gone_is_not_a_stall() -> None:
     """The source's link was delayed, and it has published newer models meanwhile."""
-    bench = Bench()
-    bench.tick()
-    bench.befriend(1)
+    bench = bench_with(1)
     bench.say(1, offer_of(1, 1))
     alive(bench, 3 * CHUNK_GAP_S_MIN, 1)
-    assert bench.core.status(bench.now).fetches == 0
+    assert bench.status.fetches == 0
     bench.say(1, Gone(digest_of((1, 1))))
     alive(bench, LAPTOP.chunk_gap_s_max, 1)
     assert bench.score(1) == 0
@@ -185,7 +171,7 @@ def test_suspended_time_does_not_time_out_sources(asleep_s: float) -> None:
     bench = fast(2)
     bench.say(2, Have(digest_of((1, 1), SIZE)))
     bench.tick(asleep_s)
-    assert bench.core.status(bench.now).fetches == 1
+    assert bench.status.fetches == 1
     for index in range(10, CHUNKS):
         bench.chunk(1, (1, 1), index, SIZE)
     assert bench.gossip.models_ready == 1
@@ -194,25 +180,19 @@ def test_suspended_time_does_not_time_out_sources(asleep_s: float) -> None:
 
 @pytest.mark.long
 def test_trickling_source_eventually_yields_its_slot() -> None:
-    bench = Bench(size=SIZE, limits=replace(LAPTOP, fetches_max=1))
-    bench.tick()
-    bench.befriend(1, 2)
+    bench = bench_with(1, 2, size=SIZE, limits=replace(LAPTOP, fetches_max=1))
     bench.say(1, offer_of(1, 1, size=SIZE))
     drip = Slow(bench, {digest_of((1, 1), SIZE): (1, 1)}, 50.0, 1)
     drip.run(LAPTOP.offer_age_s_max - 200)
     bench.say(2, offer_of(2, 1, size=SIZE))
-    assert not [m for m in bench.said(2) if isinstance(m, Want)]
+    assert not bench.sent(Want, 2)
     drip.run(150.0)
-    assert not [m for m in bench.said(2, bench.all) if isinstance(m, Want)], (
-        "the fetch progresses and has time left"
-    )
+    assert not bench.sent(Want, 2, bench.all), "the fetch progresses and has time left"
     bench.tick()
-    seen = bench.core.status(bench.now)
+    seen = bench.status
     drip.run(50.0)
-    assert [m.digest for m in bench.said(2, bench.all) if isinstance(m, Want)] == [
-        digest_of((2, 1), SIZE)
-    ]
-    parked = [f for f in bench.core.status(bench.now).fetching if f.parked]
+    assert [m.digest for m in bench.sent(Want, 2, bench.all)] == [digest_of((2, 1), SIZE)]
+    parked = [f for f in bench.status.fetching if f.parked]
     assert parked[0].chunks >= seen.fetching[0].chunks, "received chunks are kept"
     for index in range(CHUNKS):
         bench.chunk(2, (2, 1), index, SIZE)
@@ -222,16 +202,14 @@ def test_trickling_source_eventually_yields_its_slot() -> None:
 
 
 def test_single_source_cannot_occupy_all_slots() -> None:
-    bench = Bench()
-    bench.tick()
-    bench.befriend(1, 2)
+    bench = bench_with(1, 2)
     for author in range(10, 10 + LAPTOP.fetches_max):
         leave_model_with(bench, 1, author, 1000)
-    assert bench.core.status(bench.now).fetches == LAPTOP.fetches_max
+    assert bench.status.fetches == LAPTOP.fetches_max
     bench.say(2, offer_of(2, 1))
-    assert [m.digest for m in bench.said(2) if isinstance(m, Want)] == [digest_of((2, 1))]
+    assert [m.digest for m in bench.sent(Want, 2)] == [digest_of((2, 1))]
     bench.chunk(2, (2, 1))
-    seen = bench.core.status(bench.now)
+    seen = bench.status
     assert (bench.gossip.models_ready, seen.fetches, seen.parked) == (
         1,
         LAPTOP.fetches_max - 1,
@@ -240,25 +218,21 @@ def test_single_source_cannot_occupy_all_slots() -> None:
 
 
 def test_trickling_source_does_not_block_the_returning_author() -> None:
-    bench = Bench(size=SIZE)
-    bench.tick()
-    bench.befriend(1)
+    bench = bench_with(1, size=SIZE)
     leave_model_with(bench, 1, 2, SIZE)
     bench.befriend(2)
     bench.say(2, offer_of(2, 2, size=SIZE))
-    assert [m.digest for m in bench.said(2) if isinstance(m, Want)] == [digest_of((2, 1), SIZE)], (
+    assert [m.digest for m in bench.sent(Want, 2)] == [digest_of((2, 1), SIZE)], (
         "the author may still have the model"
     )
     bench.say(2, Gone(digest_of((2, 1), SIZE)))
     early = alive(bench, LAPTOP.chunk_gap_s_max - 10, 1, 2)
-    assert not [m for m in bench.said(2, early) if isinstance(m, Want)], (
-        "the fetch progresses and may finish soon"
-    )
+    assert not bench.sent(Want, 2, early), "the fetch progresses and may finish soon"
     bench.chunk(1, (2, 1), 0, SIZE)
     later = alive(bench, 15, 1, 2)
-    assert [m.digest for m in bench.said(2, later) if isinstance(m, Want)] == [
-        digest_of((2, 2), SIZE)
-    ], "the author's newer model is fetched instead"
+    assert [m.digest for m in bench.sent(Want, 2, later)] == [digest_of((2, 2), SIZE)], (
+        "the author's newer model is fetched instead"
+    )
 
 
 def test_timeout_follows_link_speed_within_bounds() -> None:

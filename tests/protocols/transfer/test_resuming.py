@@ -43,7 +43,7 @@ def test_parked_fetch_resumes_from_a_new_source(how: str) -> None:
             bench.say(1, chunk(1, data=bytes(CHUNK_BYTES)))
         case _:
             pass_time(bench, LAPTOP.chunk_gap_s_max, 1)
-    seen = bench.core.status(bench.now)
+    seen = bench.status
     assert (seen.fetches, seen.parked, bench.gossip.models_ready) == (0, 1, 0)
     assert [(fetch.chunks, fetch.sources, fetch.parked) for fetch in seen.fetching] == [
         (1, (), True)
@@ -62,10 +62,10 @@ def test_single_chunk_model_is_refetched_instead_of_parked() -> None:
     for fetched in range(2):
         bench.befriend(1)
         bench.offer(1, offer_of(1, 1, "small"))
-        assert bench.core.status(bench.now).fetches == 1
+        assert bench.status.fetches == 1
         if not fetched:
             bench.down(1)
-            seen = bench.core.status(bench.now)
+            seen = bench.status
             assert (seen.fetches, seen.parked) == (0, 0)
     bench.chunk(1, "small")
     assert bench.gossip.models_ready == 1
@@ -100,7 +100,7 @@ def test_reconnected_source_finishes_the_old_model_first() -> None:
         assert send(bench, 1, index)
         asked_for.append(len(asked(bench, 1)))
     assert asked_for == [1, 2, 1, 0, 0]
-    seen = bench.core.status(bench.now)
+    seen = bench.status
     assert (bench.gossip.models_ready, bench.gossip.offers_known, seen.parked) == (1, 1, 0)
 
 
@@ -111,8 +111,8 @@ def test_returning_source_without_the_model_supplies_its_newer_one() -> None:
     bench.befriend(1)
     bench.say(1, offer_of(1, 2, "newer", size=BIG))
     bench.say(1, Gone(DIGEST))
-    assert [m.digest for m in bench.said(1) if isinstance(m, Want)] == [digest_of("newer", BIG)]
-    assert bench.core.status(bench.now).parked == 1, "others may have it"
+    assert [m.digest for m in bench.sent(Want, 1)] == [digest_of("newer", BIG)]
+    assert bench.status.parked == 1, "others may have it"
     bench.down(1)
     bench.befriend(1)
     assert not asked(bench, 1, bench.last), "the source has reported that the model is gone"
@@ -120,7 +120,7 @@ def test_returning_source_without_the_model_supplies_its_newer_one() -> None:
     for index in range(CHUNKS):
         bench.chunk(1, "newer", index, BIG)
     assert fx.Discard(DIGEST) in bench.all, "the newer one is here"
-    assert bench.core.status(bench.now).parked == 0
+    assert bench.status.parked == 0
 
 
 def test_two_partial_models_of_one_author_finish_in_turn() -> None:
@@ -130,13 +130,13 @@ def test_two_partial_models_of_one_author_finish_in_turn() -> None:
     bench.say(1, offer_of(1, 2, "newer", size=BIG))
     bench.chunk(1, "newer", 0, BIG)
     bench.say(1, Gone(digest_of("newer", BIG)))
-    assert bench.core.status(bench.now).parked == 2
+    assert bench.status.parked == 2
     bench.befriend(2, 3)
     bench.say(2, Have(DIGEST))
     bench.say(3, Have(digest_of("newer", BIG)))
     for index in range(1, CHUNKS):
         assert send(bench, 2, index)
-    seen = bench.core.status(bench.now)
+    seen = bench.status
     assert (bench.gossip.models_ready, seen.fetches, seen.parked) == (1, 0, 1)
     effects = bench.round("mine", BIG)
     assert [i.digest for m in Bench.of(fx.Merge, effects) for i in m.inputs] == [DIGEST]
@@ -158,10 +158,10 @@ def test_parked_fetches_count_toward_the_byte_limit_and_are_evicted_oldest_first
         bench.down(number)
     bench.befriend(3, 4)
     bench.say(3, offer_of(3, 1, size=BIG))
-    seen = bench.core.status(bench.now)
+    seen = bench.status
     assert (seen.fetches, seen.parked) == (1, 2)
     bench.say(4, offer_of(4, 1, size=BIG))
-    seen = bench.core.status(bench.now)
+    seen = bench.status
     assert (seen.fetches, seen.parked) == (2, 1)
     assert [d.digest for d in Bench.of(fx.Discard, bench.last)] == [digest_of((1, 1), BIG)]
     assert sum(fetch.size for fetch in seen.fetching) == 3 * BIG
@@ -169,13 +169,13 @@ def test_parked_fetches_count_toward_the_byte_limit_and_are_evicted_oldest_first
         bench.chunk(3, (3, 1), index, BIG)
     bench.befriend(5)
     bench.say(5, offer_of(5, 1, size=BIG))
-    seen = bench.core.status(bench.now)
+    seen = bench.status
     assert (seen.fetches, seen.parked, bench.gossip.models_ready) == (2, 0, 1), (
         "a model that waits for a merge counts too"
     )
     bench.befriend(6)
     bench.say(6, offer_of(6, 1, size=BIG))
-    assert bench.core.status(bench.now).fetches == 2
+    assert bench.status.fetches == 2
 
 
 def test_parked_fetches_are_bounded_and_expire() -> None:
@@ -189,7 +189,7 @@ def test_parked_fetches_are_bounded_and_expire() -> None:
     assert [d.digest for d in Bench.of(fx.Discard, bench.all)] == [digest_of((1, 1), BIG)]
     assert bench.core.deadline < float("inf")
     bench.wait(601.0)
-    assert bench.core.status(bench.now).parked == 0
+    assert bench.status.parked == 0
     assert len(Bench.of(fx.Discard, bench.all)) == 3
 
 
@@ -203,7 +203,7 @@ def test_requests_respect_the_serving_quota_across_broken_links() -> None:
         if len(asked(bench, 1, bench.all)) == CHUNKS * LAPTOP.serve_factor_max:
             send(bench, 1, 1)  # The last requested chunk arrives.
     assert len(asked(bench, 1, bench.all)) == CHUNKS * LAPTOP.serve_factor_max
-    assert bench.core.status(bench.now).parked == 1
+    assert bench.status.parked == 1
     bench.befriend(2)
     bench.say(2, Have(DIGEST))
     for index in range(2, CHUNKS):
@@ -217,7 +217,7 @@ def test_data_cap_suspends_and_resumes_transfers() -> None:
     bench = fetching(1, 2)
     assert send(bench, 1, 0)
     bench.do(ev.BulkAllowed(bulk=False))
-    assert bench.core.status(bench.now).bulk is False
+    assert bench.status.bulk is False
     assert send(bench, 1, 1), "a late chunk is kept"
     bench.say(2, offer_of(2, 1, size=BIG))
     assert not asked(bench, 1)
@@ -228,13 +228,11 @@ def test_data_cap_suspends_and_resumes_transfers() -> None:
     )
     bench.say(1, Want(digest_of("mine", BIG), 0, 1))
     assert bench.said(1) == [Gone(digest_of("mine", BIG))]
-    assert bench.core.status(bench.now).parked == 1
+    assert bench.status.parked == 1
     effects = bench.do(ev.BulkAllowed(bulk=True))
     assert asked(bench, 1, effects) == [2, 3, 4, 5]
     later = bench.wait(LAPTOP.round_s_min)
-    assert digest_of((2, 1), BIG) in {
-        m.digest for m in bench.said(2, effects + later) if isinstance(m, Want)
-    }
+    assert digest_of((2, 1), BIG) in {m.digest for m in bench.sent(Want, 2, effects + later)}
     bench.say(1, Want(digest_of("mine", BIG), 0, 1))
     assert Bench.of(fx.SendBlob, bench.last)
     assert bench.score(1) == bench.score(2) == 0
@@ -243,7 +241,7 @@ def test_data_cap_suspends_and_resumes_transfers() -> None:
 def test_fetch_without_chunks_resumes_after_the_data_cap() -> None:
     bench = fetching(1)
     bench.do(ev.BulkAllowed(bulk=False))
-    seen = bench.core.status(bench.now)
+    seen = bench.status
     assert (seen.fetches, seen.parked, bench.gossip.offers_known) == (0, 1, 0)
     bench.down(1)
     bench.befriend(1)
@@ -259,7 +257,7 @@ def test_status_reports_the_last_exchange_and_merge() -> None:
     bench = fetching(1)
 
     def ago() -> tuple[float | None, ...]:
-        (peer,) = bench.core.status(bench.now).peers
+        (peer,) = bench.status.peers
         return peer.last_exchange_s, peer.last_merged_s
 
     assert ago() == (None, None)
@@ -439,7 +437,7 @@ def test_faults_cost_only_the_pending_chunks(
     assert swarm.transfers.late <= swarm.lost + swarm.transfers.duplicates
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @given(st.integers(20, 200), st.lists(st.floats(0.002, 20.0), min_size=2, max_size=5))
 @settings(max_examples=30, deadline=None)
 def test_fast_sources_take_more_chunks_and_slow_ones_delay_nothing(

@@ -26,7 +26,7 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest
 from p2pnode.protocols.wire.messages import Gone, Have, Offer, Want
 from p2pnode.protocols.wire.signatures import sign_offer
-from tests.support.core import SCOPE, Bench, blob, digest_of, identity, offer_of
+from tests.support.core import SCOPE, Bench, bench_with, blob, digest_of, identity, offer_of
 from tests.support.transfers import (
     BIG,
     CHUNKS,
@@ -96,7 +96,7 @@ def test_invalid_chunk_of_a_parked_fetch_is_penalized() -> None:
     bench = fetching(1)
     assert send(bench, 1, 0)
     pass_time(bench, 3 * CHUNK_GAP_S_MIN, 1)
-    assert bench.core.status(bench.now).parked == 1
+    assert bench.status.parked == 1
     bench.say(1, chunk(1, data=bytes(CHUNK_BYTES)))
     assert bench.score(1) == PENALTY_BAD_CHUNK
 
@@ -165,8 +165,8 @@ def test_second_source_resumes_where_the_first_stopped(how: str) -> None:
         assert stalled == pytest.approx(PENALTY_STALLED)
         assert send(bench, 1, 3), "a late chunk is kept"
         assert bench.score(1) == stalled, "a late chunk costs no extra penalty"
-        assert bench.core.status(bench.now).chunks_late == 0
-        while bench.core.status(bench.now).chunks_late < 2 + 2 * REPEATS_MAX:
+        assert bench.status.chunks_late == 0
+        while bench.status.chunks_late < 2 + 2 * REPEATS_MAX:
             assert not send(bench, 1, 3)
         assert bench.score(1) == stalled
         assert not send(bench, 1, 3)
@@ -188,21 +188,17 @@ def test_trickling_source_is_eventually_abandoned() -> None:
         pass_time(bench, LAPTOP.chunk_gap_s_max - 1, 1)
         assert send(bench, 1, index)
     pass_time(bench, 30.0, 1)
-    assert bench.core.status(bench.now).fetches == 0
+    assert bench.status.fetches == 0
     assert "a model took too long" in {r.text for r in Bench.of(fx.Report, bench.all)}
     assert fx.Discard(DIGEST) in bench.all
 
 
 def test_concurrent_fetches_are_bounded() -> None:
-    bench = Bench(limits=replace(LAPTOP, fetches_max=2))
-    bench.tick()
-    bench.befriend(1, 2, 3, 4)
+    bench = bench_with(1, 2, 3, 4, limits=replace(LAPTOP, fetches_max=2))
     for number in (1, 2, 3, 4):
         bench.say(number, offer_of(number, 1))
     assert bench.core.status(0).fetches == 2
-    narrow = Bench(limits=replace(LAPTOP, fetch_bytes_max=1500))
-    narrow.tick()
-    narrow.befriend(1, 2)
+    narrow = bench_with(1, 2, limits=replace(LAPTOP, fetch_bytes_max=1500))
     for number in (1, 2):
         narrow.say(number, offer_of(number, 1))
     assert narrow.core.status(0).fetches == 1
@@ -214,7 +210,7 @@ def test_concurrent_fetches_are_bounded() -> None:
 def test_sources_share_one_fetch_without_duplicate_requests() -> None:
     bench = fetching(1, 2, 3, window=4)
     assert [asked(bench, number, bench.all) for number in (1, 2, 3)] == [[0, 1, 2, 3], [4], [5]]
-    (fetch,) = bench.core.status(bench.now).fetching
+    (fetch,) = bench.status.fetching
     assert (fetch.chunks, fetch.chunks_total, tuple(map(peer_from_text, fetch.sources))) == (
         0,
         CHUNKS,
@@ -245,9 +241,7 @@ def test_source_is_not_blamed_for_an_authors_false_size(
 
     Two penalties for such chunks would graylist an honest source.
     """
-    bench = Bench(size=BIG, modes=modes)
-    bench.tick()
-    bench.befriend(1, 2)
+    bench = bench_with(1, 2, size=BIG, modes=modes)
     attacker = identity(1)
     aggregator = identity(3).peer
     announcement = Round(aggregator, 5, 0, NUM_POSITIONS, DIGEST, BIG, 10, (Branch(b"abcd", 5),))
@@ -265,9 +259,7 @@ def test_source_is_not_blamed_for_an_authors_false_size(
 
 
 def test_source_that_answered_gone_is_not_asked_again() -> None:
-    bench = Bench(size=BIG, limits=replace(LAPTOP, window_chunks=4, fetches_max=2))
-    bench.tick()
-    bench.befriend(1, 2, 3, 4)
+    bench = bench_with(1, 2, 3, 4, size=BIG, limits=replace(LAPTOP, window_chunks=4, fetches_max=2))
     for number in (3, 4):
         bench.say(number, offer_of(number, 1, size=BIG))
     for number in (1, 2):
@@ -302,9 +294,7 @@ def test_fetched_model_is_announced_and_served_until_merged() -> None:
 
 
 def test_have_adds_a_source_but_starts_no_fetch() -> None:
-    bench = Bench(size=BIG, limits=replace(LAPTOP, window_chunks=4))
-    bench.tick()
-    bench.befriend(1, 2, 3)
+    bench = bench_with(1, 2, 3, size=BIG, limits=replace(LAPTOP, window_chunks=4))
     for number in (2, 3):
         bench.say(number, Have(DIGEST))
         assert not asked(bench, number), "no author has signed for it"
@@ -332,7 +322,7 @@ def test_the_last_chunks_are_not_held_up_by_a_slow_source() -> None:
     assert send(bench, 2, 3)
     assert asked(bench, 2) == [1], "each chunk is stored once"
     assert send(bench, 1, 1)
-    seen = bench.core.status(bench.now)
+    seen = bench.status
     assert (bench.gossip.models_ready, seen.chunks_asked_again, seen.chunks_late) == (1, 3, 1)
     assert not Bench.of(fx.WriteChunk, bench.raw(1, next(blob_frames(DIGEST, DATA, TREE, 3, 1))))
     assert bench.score(1) == 0

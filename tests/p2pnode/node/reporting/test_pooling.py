@@ -15,7 +15,8 @@ from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.evaluation import SwarmEvaluation
 from p2pnode.status.metric_sums import loss_sums
 from p2pnode.status.progress import collect_progress
-from tests.support.core import Swarm, address, identity, make_core
+from tests.support.core import identity
+from tests.support.fake_nodes import fake_swarm
 
 
 def pooled(**members: tuple[str, int, float]) -> SwarmEvaluation:
@@ -54,18 +55,17 @@ def test_new_validation_data_restarts_the_patience() -> None:
 
 def test_reports_of_progress_mark_evaluations() -> None:
     modes = (ProgressSettings(), PresenceSettings())
-    swarm = Swarm({number: make_core(number, modes=modes) for number in range(5)})
+    swarm = fake_swarm(5, modes=modes)
     ids = [peer_text(identity(number).peer) for number in swarm.cores]
     for number in range(1, 5):
-        swarm.at(0.0, number, ev.Join((address(0),)))
-        swarm.at(
-            0.0, number, ev.ModelEvaluated(9, None, sums=Statistics(10, "aa", position=9).encode())
+        swarm.post(
+            number, ev.ModelEvaluated(9, None, sums=Statistics(10, "aa", position=9).encode())
         )
     activities = (ev.Activity.SATISFIED, ev.Activity.EVALUATING, ev.Activity.TRAINING)
     for number, activity in enumerate(activities, start=1):  # Member 4 reports nothing.
-        swarm.at(0.0, number, ev.ActivityChanged(activity))
+        swarm.post(number, ev.ActivityChanged(activity))
     swarm.run(5)
-    core = swarm.cores[0].status(swarm.now)
+    core = swarm[0].core.status(swarm.now)
 
     assert collect_progress(core, ids[0]).is_anyone_training
     members = read_evaluation(core, local_id=ids[0], local=None).members

@@ -11,7 +11,15 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.effects import MeanReturned
 from p2pnode.protocols.rounds.planned.progress import MEAN_VALUES_MAX
 from tests.support.core import identity
-from tests.support.planned_swarm import PATIENCE_S, PLAN, Loop, PlannedSwarm
+from tests.support.planned_loops import (
+    PATIENCE_S,
+    PLAN,
+    Loop,
+    count_sums,
+    planned_swarm,
+    run_to_end,
+    steps_of,
+)
 
 EPOCHS = 10
 EPOCH = PLAN // EPOCHS
@@ -52,8 +60,8 @@ def test_unequal_members_that_are_not_all_neighbors_get_the_same_weighted_mean()
         for epoch, value, weight in ((3, 1.0, 3.0), (10, 5.0, 1.0), (7, math.nan, 0.0), (1, 2, 4))
     ]
     chain = {0: [1], 1: [0, 2], 2: [1, 3], 3: [2]}
-    swarm = PlannedSwarm(loops, patience_s=math.inf, neighbors=chain.__getitem__)
-    swarm.run_to_end()
+    swarm = planned_swarm(loops, patience_s=math.inf, neighbors=chain.__getitem__)
+    run_to_end(swarm)
     assert all(results(loop) == results(loops[0]) for loop in loops)
     assert [result.values for result in results(loops[0])] == [
         pytest.approx((2.0, 1 + epoch)) for epoch in range(EPOCHS)
@@ -65,8 +73,8 @@ def test_unequal_members_that_are_not_all_neighbors_get_the_same_weighted_mean()
 def test_many_large_calls_at_one_step_match_in_order_without_a_penalty() -> None:
     calls = [ev.MeanCalled("", 1.0, (0.1 * each,) * MEAN_VALUES_MAX) for each in range(40)]
     loops = [Loop(calls=at_step(10, *calls)) for _ in range(3)]
-    swarm = PlannedSwarm(loops, patience_s=math.inf)
-    swarm.run_to_end()
+    swarm = planned_swarm(loops, patience_s=math.inf)
+    run_to_end(swarm)
     expected = [MeanReturned(call.values, 3, is_unanimous=True, unmatched=()) for call in calls]
     assert all(results(loop) == expected for loop in loops)
     assert not swarm.faults
@@ -76,7 +84,7 @@ def test_many_large_calls_at_one_step_match_in_order_without_a_penalty() -> None
 def test_values_that_are_not_finite_are_left_out_alike_and_their_authors_named(bad: float) -> None:
     rows = [(bad, 1.0, bad), (2.0, 2.0, bad), (4.0, 6.0, 5.0)]
     loops = [Loop(calls=at_step(5, ev.MeanCalled("", 1.0, row))) for row in rows]
-    PlannedSwarm(loops).run_to_step(0, 10)
+    planned_swarm(loops)[0].run_to_step(10)
     for loop in loops:
         [result] = results(loop)
         assert (result.values, result.non_finite) == (pytest.approx((3, 3, 5)), ("0", "1"))
@@ -84,20 +92,20 @@ def test_values_that_are_not_finite_are_left_out_alike_and_their_authors_named(b
 
 def test_the_mean_is_nan_if_no_value_is_finite() -> None:
     loops = [Loop(calls=at_step(5, ev.MeanCalled("", 1.0, (math.inf,)))) for _ in range(2)]
-    PlannedSwarm(loops).run_to_step(0, 10)
+    planned_swarm(loops)[0].run_to_step(10)
     assert [math.isnan(mean) for loop in loops for mean in means(loop)] == [True, True]
 
 
 def test_a_call_neither_waits_for_a_daemon_nor_reports_it() -> None:
     loops = [Loop(calls=at_step(50, CALL)), Loop(is_daemon=True, hangs_at=50)]
-    swarm = PlannedSwarm(loops, patience_s=math.inf)
+    swarm = planned_swarm(loops, patience_s=math.inf)
     swarm.run(30)
     assert results(loops[0]) == [MeanReturned((1.0,), 1, is_unanimous=True, unmatched=())]
 
 
 def test_calls_without_any_weight_return_no_values() -> None:
     loops = [Loop(calls=at_step(5, ev.MeanCalled("", 0.0, (1.0,)))) for _ in range(2)]
-    PlannedSwarm(loops).run_to_step(0, 10)
+    planned_swarm(loops)[0].run_to_step(10)
     assert [(each.values, each.callers) for loop in loops for each in results(loop)] == [
         ((), 2)
     ] * 2
@@ -115,16 +123,16 @@ def test_calls_without_any_weight_return_no_values() -> None:
 def test_an_absent_or_finished_member_is_left_out_alike(failed: int, fault: str) -> None:
     loops = three()
     first, second = (loop for loop in loops if loop is not loops[failed])
-    swarm = PlannedSwarm(loops, min_members=2)
+    swarm = planned_swarm(loops, min_members=2)
     if fault == "stop":
         loops[failed].total = 35
     else:
         first.hangs_at = 39
-        swarm.run_to_step(failed, 35 if fault == "crash" else 40)
+        swarm[failed].run_to_step(35 if fault == "crash" else 40)
         swarm.run(0.25)
-        swarm.crash(failed)
+        swarm.stop(failed)
         first.hangs_at = math.inf
-    ended_at = swarm.run_to_end(*(number for number in range(3) if number != failed))
+    ended_at = run_to_end(swarm, *(number for number in range(3) if number != failed))
     assert ended_at < 20 + (0 if fault == "stop" else PATIENCE_S)
     assert results(first) == results(second)
     callers = [each.callers for each in results(first)]
@@ -134,10 +142,10 @@ def test_an_absent_or_finished_member_is_left_out_alike(failed: int, fault: str)
 
 def test_a_late_member_gets_what_the_others_got_and_shifts_nothing() -> None:
     loops = three()
-    swarm = PlannedSwarm(loops, patience_s=math.inf, late=[2])
-    swarm.run_to_step(0, 43)
-    swarm.resume(2)
-    swarm.run_to_end()
+    swarm = planned_swarm(loops, patience_s=math.inf, late=[2])
+    swarm[0].run_to_step(43)
+    swarm[2].resume()
+    run_to_end(swarm)
     assert results(loops[0]) == results(loops[1])
     assert means(loops[0]) == means(loops[2]) == [1.5] * 4 + [3.0] * 6
     assert [each.is_repeated for each in results(loops[2])] == [True] * 4 + [False] * 6
@@ -146,14 +154,14 @@ def test_a_late_member_gets_what_the_others_got_and_shifts_nothing() -> None:
 @pytest.mark.parametrize("is_saved", [True, False])
 def test_a_member_that_repeats_calls_alone_has_its_own_results_or_none(is_saved: bool) -> None:
     loops = three()
-    swarm = PlannedSwarm(loops, cycle_s=0.25)
-    swarm.run_to_step(0, 37)
-    swarm.save(*range(3 * is_saved))
-    for number in range(3):
-        swarm.crash(number)
+    swarm = planned_swarm(loops, cycle_s=0.25)
+    swarm[0].run_to_step(37)
+    for loop in loops if is_saved else ():
+        loop.save()
+    swarm.stop(*range(3))
     loops[0].results.clear()
-    swarm.resume(0)
-    swarm.run_to_step(0, 31)
+    swarm[0].resume()
+    swarm[0].run_to_step(31)
     expected = [(3.0, 1.0 + epoch) if is_saved else () for epoch in range(3)]
     assert [each.values for each in results(loops[0])] == [pytest.approx(row) for row in expected]
     assert {each.callers for each in results(loops[0])} == {3 * is_saved}
@@ -164,14 +172,14 @@ def test_a_member_that_skips_still_makes_the_call_in_which_the_others_wait() -> 
     usual = loops[2].calls
     loops[2].calls = lambda step: () if step == 40 else usual(step)
     loops[2].hangs_at = 40
-    swarm = PlannedSwarm(loops, cycle_s=0.25)
-    swarm.run_to_step(2, 40)
+    swarm = planned_swarm(loops, cycle_s=0.25)
+    swarm[2].run_to_step(40)
     swarm.run(3)
-    swarm.crash(2)
+    swarm.stop(2)
     loops[2].calls = usual
     loops[2].hangs_at = math.inf
-    swarm.resume(2, skips=True)
-    swarm.run_to_end()
+    swarm[2].resume(skips=True)
+    run_to_end(swarm)
     assert means(loops[0]) == means(loops[2]) == [3.0] * EPOCHS
 
 
@@ -182,14 +190,14 @@ def test_a_restart_that_repeats_a_part_of_an_epoch_shifts_nothing(
 ) -> None:
     loops = three()
     loop = loops[restarted]
-    swarm = PlannedSwarm(loops)
-    swarm.run_to_step(restarted, 38)
-    swarm.crash(restarted)
+    swarm = planned_swarm(loops)
+    swarm[restarted].run_to_step(38)
+    swarm.stop(restarted)
     swarm.run(5)
     loop.calls = each_epoch((1.0, 2.0, 6.0)[restarted], first=repeated)
     loop.total = PLAN + repeated
-    swarm.resume(restarted, steps=30 + repeated)
-    swarm.run_to_end()
+    swarm[restarted].resume(steps=30 + repeated)
+    run_to_end(swarm)
     expected = [pytest.approx((3.0, 1 + epoch)) for epoch in range(EPOCHS)]
     for each in loops:
         assert [result.values for result in results(each)] == expected
@@ -198,11 +206,11 @@ def test_a_restart_that_repeats_a_part_of_an_epoch_shifts_nothing(
 @pytest.mark.slow
 def test_a_call_that_a_restart_repeats_returns_what_the_others_got() -> None:
     loops = three()
-    swarm = PlannedSwarm(loops)
-    swarm.run_to_step(2, 33)
-    swarm.crash(2)
-    swarm.resume(2, steps=25)
-    swarm.run_to_end()
+    swarm = planned_swarm(loops)
+    swarm[2].run_to_step(33)
+    swarm.stop(2)
+    swarm[2].resume(steps=25)
+    run_to_end(swarm)
     assert means(loops[0]) == means(loops[1]) == [3.0] * EPOCHS
     assert means(loops[2]) == [3.0] * (EPOCHS + 1)
     assert [step for step, each in loops[2].results if each.is_repeated] == [30]
@@ -225,11 +233,11 @@ CALL = ev.MeanCalled("loss", 1.0, (1.0,))
 )
 def test_calls_that_do_not_match_are_reported_and_do_not_hang(step: int, other: Calls) -> None:
     loops = [Loop(calls=at_step(step, CALL)), Loop(calls=other)]
-    swarm = PlannedSwarm(loops, patience_s=math.inf)
-    swarm.run_to_end(seconds=30)
+    swarm = planned_swarm(loops, patience_s=math.inf)
+    run_to_end(swarm, seconds=30)
     unmatched = () if step == PLAN else ("1",)  # A finished member need not call.
     assert results(loops[0]) == [MeanReturned((1.0,), 1, is_unanimous=True, unmatched=unmatched)]
-    assert (swarm.steps, swarm.count_sums()) == ([PLAN, PLAN], 1)
+    assert (steps_of(swarm), count_sums(swarm)) == ([PLAN, PLAN], 1)
 
 
 @pytest.mark.slow
@@ -237,30 +245,30 @@ def test_an_extra_call_does_not_shift_the_later_calls() -> None:
     loops = three()
     usual = loops[0].calls
     loops[0].calls = lambda step: [*usual(step), *at_step(30, CALL)(step)]
-    PlannedSwarm(loops, patience_s=math.inf).run_to_end(seconds=30)
+    run_to_end(planned_swarm(loops, patience_s=math.inf), seconds=30)
     assert means(loops[0]) == [3.0] * 3 + [1.0] + [3.0] * 7
     assert means(loops[1]) == means(loops[2]) == [3.0] * EPOCHS
 
 
 def test_a_member_that_waits_in_a_call_keeps_receiving_updates() -> None:
-    swarm = PlannedSwarm([Loop(calls=at_step(50, CALL)), Loop(hangs_at=49)], patience_s=math.inf)
-    swarm.run_to_step(1, 45)
-    swarm.loops[1].step_s = 3.0
-    swarm.run_to_step(0, 50)
-    before = swarm.status(0).updates
+    swarm = planned_swarm([Loop(calls=at_step(50, CALL)), Loop(hangs_at=49)], patience_s=math.inf)
+    swarm[1].run_to_step(45)
+    swarm[1].step_s = 3.0
+    swarm[0].run_to_step(50)
+    before = swarm[0].status.updates
     swarm.run(10)
-    assert swarm.awaited_by(0) == {1}
-    assert swarm.status(0).updates > before
+    assert swarm[0].awaited == {1}
+    assert swarm[0].status.updates > before
 
 
 def test_a_call_after_the_end_does_not_wait_for_a_member_that_has_missed_it() -> None:
     loops = [Loop(), Loop(), Loop(step_s=PATIENCE_S)]
-    swarm = PlannedSwarm(loops, late=[2])
-    swarm.run_to_step(0, 50)
-    swarm.resume(2)
-    swarm.run_to_end()
+    swarm = planned_swarm(loops, late=[2])
+    swarm[0].run_to_step(50)
+    swarm[2].resume()
+    run_to_end(swarm)
     for number in range(3):
-        swarm.at(swarm.now, number, CALL)
+        swarm.post(number, CALL)
         swarm.run(1)
     assert [results(loop)[-1].callers for loop in loops] == [2, 2, 0]
 
@@ -268,9 +276,9 @@ def test_a_call_after_the_end_does_not_wait_for_a_member_that_has_missed_it() ->
 def test_calls_after_the_end_still_match() -> None:
     """A trainer evaluates the final model, and then chooses its best checkpoint."""
     loops = [Loop(), Loop()]
-    swarm = PlannedSwarm(loops)
-    swarm.run_to_end()
+    swarm = planned_swarm(loops)
+    run_to_end(swarm)
     for number, value in enumerate((1.0, 3.0)):
-        swarm.at(swarm.now, number, ev.MeanCalled("loss", 1.0, (value,)))
+        swarm.post(number, ev.MeanCalled("loss", 1.0, (value,)))
         swarm.run(1)
     assert means(loops[0]) == means(loops[1]) == [2.0]

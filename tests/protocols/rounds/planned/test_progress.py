@@ -42,7 +42,9 @@ from p2pnode.protocols.wire.fields import PENALTY_MALFORMED, pack
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.messages import RECORD_BYTES_MAX, Ping, Pong, RecordKind, Records
 from p2pnode.protocols.wire.signatures import sign_record
-from tests.support.core import SCOPE, Bench, Swarm, address, identity, make_core
+from tests.support.core import SCOPE, Bench, identity
+from tests.support.fake_nodes import fake_swarm
+from tests.support.swarm import Swarm
 
 PLAN = 1000
 CALL = Call(bytes(8), bytes(8), span=1, weight=pack_values([1.0]), values=b"")
@@ -56,10 +58,7 @@ def progress_of(author: int, core: Core) -> MemberProgress | None:
 
 
 def pair() -> Swarm:
-    swarm = Swarm(
-        {number: make_core(number, modes=(ProgressSettings("Ann"),)) for number in (0, 1)}
-    )
-    swarm.at(0.0, 1, ev.Join((address(0),)))
+    swarm = fake_swarm(2, modes=(ProgressSettings("Ann"),))
     swarm.run(5)
     return swarm
 
@@ -112,10 +111,10 @@ def bench() -> Bench:
 
 def test_a_change_of_activity_reaches_peers_at_once() -> None:
     swarm = pair()
-    assert progress_of(1, swarm.cores[0]) is None
-    swarm.at(swarm.now, 1, ev.ActivityChanged(Activity.SATISFIED))
+    assert progress_of(1, swarm[0].core) is None
+    swarm.post(1, ev.ActivityChanged(Activity.SATISFIED))
     swarm.run(0.5)
-    assert progress_of(1, swarm.cores[0]) == MemberProgress(
+    assert progress_of(1, swarm[0].core) == MemberProgress(
         id=peer_text(identity(1).peer), name="Ann", activity=Activity.SATISFIED, is_daemon=True
     )
 
@@ -129,16 +128,15 @@ def test_a_repeated_report_sends_nothing(bench: Bench) -> None:
 def test_a_member_that_has_left_is_training_again_after_a_restart() -> None:
     swarm = pair()
     training = MemberProgress(id=peer_text(identity(1).peer), name="Ann", is_daemon=True)
-    swarm.at(swarm.now, 1, ev.Finish())
-    swarm.at(swarm.now, 1, ev.Leave())
+    swarm.post(1, ev.Finish())
+    swarm.post(1, ev.Leave())
     swarm.run(2)
     left = replace(training, activity=Activity.FINISHED, has_left=True)
-    assert progress_of(1, swarm.cores[0]) == left
+    assert progress_of(1, swarm[0].core) == left
 
-    swarm.cores[1] = make_core(1, modes=(ProgressSettings("Ann"),), now=swarm.now)
-    swarm.at(swarm.now, 1, ev.Join((address(0),)))
+    swarm.start(1)
     swarm.run(2)
-    assert progress_of(1, swarm.cores[0]) == training
+    assert progress_of(1, swarm[0].core) == training
 
 
 def test_an_outdated_peer_does_not_make_a_restarted_node_reuse_a_number(bench: Bench) -> None:
