@@ -74,10 +74,10 @@ def test_unequal_members_end_with_one_model_and_one_record() -> None:
 
 
 @pytest.mark.quality
-def test_12_members_on_a_sparse_overlay_end_with_one_model_without_a_penalty() -> None:
-    run = Run(nodes=12, steps=[6, 4], slowness=[1.0] * 11 + [2.0], step_s=1.0, hidden=[2])
-    assert (run.steps, run.sums) == ([6, 4] * 6, 1)
-    assert max(map(run.simulation.swarm.links, range(12))) < 11
+def test_30_members_on_a_sparse_overlay_end_with_one_model_without_a_penalty() -> None:
+    run = Run(nodes=30, steps=[6, 4], slowness=[1.0] * 29 + [2.0], step_s=1.0, hidden=[2])
+    assert (run.steps, run.sums) == ([6, 4] * 15, 1)
+    assert max(map(run.simulation.swarm.links, range(30))) < 29
 
 
 @pytest.mark.quality

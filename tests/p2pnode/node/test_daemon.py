@@ -131,8 +131,8 @@ def test_two_daemons_learn_together(start_daemon: Callable[..., Daemon], mode: s
             (b.status()["peer_id"], False),
         ]
     a.end(signal.SIGKILL)
-    before = progress(b.status())
-    b.until(lambda s: s["peers"] == 0 and progress(s) > before)
+    before = b.until(lambda s: s["peers"] == 0)["steps"]
+    b.until(lambda s: s["steps"] > before)  # It withholds their updates during a short outage.
     assert b.end() < STOP_S
     assert b.process.returncode == 0
 
