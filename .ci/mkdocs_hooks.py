@@ -17,6 +17,7 @@ LINK = re.compile(r"\]\(<?([^)#\s>:]+)")
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Replace the files that MkDocs found in docs/. The theme's files stay."""
     pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")]
+    pages.append(ROOT / "examples/README.md")
     paths = {*pages, *ROOT.glob("docs/*.css")}
     for page in pages:
         for target in LINK.findall(page.read_text("utf-8")):
