@@ -29,8 +29,8 @@ import re
 import shutil
 import threading
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, nullcontext
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -48,32 +48,52 @@ POLL_S = 0.1  # A script's waits end at once if its node has news, so more polls
 UNWIND_S_MAX = 600.0
 INVITATION = re.compile(r"P2PNODE_JOIN=(\S+)")
 
-_current = contextvars.ContextVar["Start"]("start")
+current = contextvars.ContextVar["Processes"]("processes")
 
 
 class Killed(BaseException):
     """Unwinds a killed script, which can no longer reach its machine's files or any peer."""
 
 
-class Start:
-    """One start of a script, with the processes of its nodes.
+class Processes:
+    """The state of a script's process, and of the processes of its nodes.
 
     Attributes:
-        printed: The lines on its stderr.
-        error: What has ended it, or None.
-        result: What it has returned.
+        printed: The lines on the script's stderr.
     """
 
-    def __init__(self, machine: Machine) -> None:
-        self.machine = machine
+    def __init__(self, uplink: Uplink) -> None:
+        self.uplink = uplink
         self.printed: list[str] = []
-        self.error: BaseException | None = None
-        self.result: Any = None
         self.is_killed = False
         self.node: LoopNode | None = None
         self.transport: DelayedTransport | None = None
         self.socket: Socket | None = None
         self.tasks: list[asyncio.Task[None]] = []
+
+    def disconnect(self) -> None:
+        """Cut the node off from its peers and from its script, as its death would."""
+        self.is_killed = True
+        if self.transport is not None:
+            self.transport.break_links()
+            self.transport.vanish("killed")
+        if self.socket is not None:
+            self.socket.close()
+
+
+class Start(Processes):
+    """One start of a machine's script.
+
+    Attributes:
+        error: What has ended it, or None.
+        result: What it has returned.
+    """
+
+    def __init__(self, machine: Machine) -> None:
+        super().__init__(machine.uplink)
+        self.machine = machine
+        self.error: BaseException | None = None
+        self.result: Any = None
         self.thread = scheduling.Thread(target=self._run, name=machine.name)
         self.thread.start()
 
@@ -82,7 +102,7 @@ class Start:
         return self.thread.is_alive() or not all(task.done() for task in self.tasks)
 
     def _run(self) -> None:
-        _current.set(self)
+        current.set(self)
         try:
             self.result = self.machine.script(self.machine)
         except BaseException as error:
@@ -96,7 +116,7 @@ class Machine:
         self.index = len(lab.machines)
         self.name = f"member{self.index}"
         self.script = script
-        self.uplink = Uplink(address=f"/ip4/203.0.113.{self.index + 1}/tcp/4001")
+        self.uplink = Uplink.of_machine(self.index)
         self.starts: list[Start] = []
         self.directory = lab.directory / self.name
         self.directory.mkdir()
@@ -126,12 +146,7 @@ class Machine:
             return
         copy = self.directory.with_name(f"{self.name}.{len(self.starts)}")
         self.directory = shutil.copytree(self.directory, copy)
-        start.is_killed = True
-        if start.transport is not None:
-            start.transport.break_links()
-            start.transport.vanish("killed")
-        if start.socket is not None:
-            start.socket.close()
+        start.disconnect()
         start.thread.interrupt(Killed())
 
     async def cut_off(self, seconds: float) -> None:
@@ -179,6 +194,15 @@ class Lab:
         starts = [start for machine in self.machines for start in machine.starts]
         await self.until(lambda: not any(start.is_running for start in starts), timeout_s)
 
+    @contextmanager
+    def installed(self, seed: int) -> Iterator[None]:
+        """Apply the `replacements`."""
+        importlib.import_module("torch._dynamo")  # An optimizer's import would draw random bytes.
+        with ExitStack() as stack:
+            for name, replacement in self.replacements(seed).items():
+                stack.enter_context(patch(name, replacement))
+            yield
+
     def replacements(self, seed: int) -> dict[str, object]:
         """Return what takes the place of each part of the real world, by its dotted name."""
         random_bytes = random.Random(seed).randbytes
@@ -223,11 +247,11 @@ class Lab:
     def _print(self, line: str) -> None:
         if found := INVITATION.search(line):
             self.invitation = self.invitation or found[1]
-        elif not _current.get().is_killed:
-            _current.get().printed.append(line)
+        elif not current.get().is_killed:
+            current.get().printed.append(line)
 
     def _spawn(self, log_path: Path) -> tuple[object, Socket]:
-        start = _current.get()
+        start = current.get()
         socket = start.socket = Socket(self.loop)
         has_exited = scheduling.Event()
 
@@ -244,11 +268,9 @@ class Lab:
     async def _start_transport(
         self, config: object, store: Any, factory: None, admission: Any, on_event: Any
     ) -> DelayedTransport:
-        start = _current.get()
+        start = current.get()
         context = contextvars.copy_context()  # A peer's frame must not run in the peer's context.
-        start.transport = DelayedTransport(
-            self._network, store.seed, admission, start.machine.uplink
-        )
+        start.transport = DelayedTransport(self._network, store.seed, admission, start.uplink)
         await start.transport.start(lambda event: context.copy().run(on_event, event))
         return start.transport
 
@@ -266,18 +288,15 @@ def run_lab(scenario: Callable[[Lab], Awaitable[object]], directory: Path, *, se
                     machine.kill()
             await lab.finish(UNWIND_S_MAX)
 
-    importlib.import_module("torch._dynamo")  # An optimizer's import would draw random bytes.
-    with ExitStack() as stack:
+    with lab.installed(seed), ExitStack() as stack:
         gc.freeze()  # Each script searches all other objects for its optimizers.
         stack.callback(gc.unfreeze)
-        for name, replacement in lab.replacements(seed).items():
-            stack.enter_context(patch(name, replacement))
         stack.enter_context(asyncio.Runner(loop_factory=lambda: lab.loop)).run(run())
     return lab
 
 
 def _make_node(*arguments: Any) -> LoopNode:
-    node = _current.get().node = LoopNode(*arguments)
+    node = current.get().node = LoopNode(*arguments)
     return node
 
 
@@ -286,8 +305,8 @@ class _Forwarder(loop_process._Forwarder):
 
     def __init__(self, on_warning: Any) -> None:
         super().__init__(on_warning)
-        start = _current.get()
-        self.addFilter(lambda _: _current.get(None) is start and not scheduling.is_in_thread())
+        start = current.get()
+        self.addFilter(lambda _: current.get(None) is start and not scheduling.is_in_thread())
 
 
 class _ErrorLog(logging.Handler):
@@ -296,6 +315,6 @@ class _ErrorLog(logging.Handler):
         self._errors = errors
 
     def emit(self, record: logging.LogRecord) -> None:
-        start = _current.get(None)
+        start = current.get(None)
         if start is None or not start.is_killed:
             self._errors.append(self.format(record))

@@ -83,6 +83,10 @@ class Uplink:
     free_at: float = 0.0
     sent_bytes: float = 0.0
 
+    @classmethod
+    def of_machine(cls, index: int) -> Self:
+        return cls(address=f"/ip4/203.0.113.{index + 1}/tcp/4001")
+
 
 class DelayedTransport(MemoryTransport):
     """A `MemoryTransport` with a bandwidth and a latency, which also passes on initial weights."""

@@ -14,8 +14,8 @@ import queue
 import selectors
 import threading
 from collections import deque
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Coroutine
+from typing import Any, Self
 
 START_S = 1000.0
 TURN_S = 1e-6  # As on a real clock, a timer that is due at once can't stop time.
@@ -23,10 +23,13 @@ TURN_S = 1e-6  # As on a real clock, a timer that is due at once can't stop time
 _local = threading.local()
 
 
-class _SkippingSelector(selectors.SelectSelector):
+class _SkippingSelector(selectors.PollSelector):
     now = START_S
 
     def select(self, timeout: float | None = None) -> list[Any]:
+        # The event loop has one socket of its own. A control socket delivers without a delay.
+        if len(self.get_map()) > 1 and (ready := super().select(0)):
+            return ready
         assert timeout is not None, "everything waits forever"
         self.now += max(TURN_S, timeout)
         return []
@@ -103,11 +106,14 @@ class Thread:
         """Give the baton back until `wake` or the timeout. Only the thread itself calls this."""
         if timeout is not None:
             self._wakeup = self._loop.call_later(timeout, self._lend_baton)
-        self._returned.put(None)
-        self._turn.get()
+        self._wait_for_baton()
         if (error := self._interruption) is not None:
             self._interruption = None
             raise error
+
+    def _wait_for_baton(self) -> None:
+        self._returned.put(None)
+        self._turn.get()
 
     def _lend_baton(self) -> None:
         if not self._ended.is_set():
@@ -124,6 +130,43 @@ class Thread:
         finally:
             self._ended.set()
             self._returned.put(None)
+
+
+class LoopOwner(Thread):
+    """Makes the caller a `Thread`, which runs the event loop whenever it is blocked."""
+
+    def __init__(self, loop: VirtualLoop) -> None:
+        self._loop = loop
+        self._wakeup = None
+        self._interruption = None
+
+    def __enter__(self) -> Self:
+        _local.thread = self
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        del _local.thread
+
+    def _wait_for_baton(self) -> None:
+        del _local.thread
+        try:
+            self._loop.run_forever()
+        finally:
+            _local.thread = self
+            if self._wakeup is not None:  # The rest of the last turn may have called `wake` again.
+                self._wakeup.cancel()
+
+    def _lend_baton(self) -> None:
+        self._loop.stop()
+
+
+def run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Like `asyncio.run`, for a `Thread`."""
+    is_done = Event()
+    task = _local.thread._loop.create_task(coroutine)
+    task.add_done_callback(lambda _: is_done.set())
+    is_done.wait()
+    return task.result()
 
 
 def is_in_thread() -> bool:
