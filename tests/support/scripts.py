@@ -12,17 +12,26 @@ import runpy
 import signal
 import socket
 import sys
-from collections.abc import Callable, Iterator, Mapping
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from multiprocessing import get_context
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
-# Modules that the first optimizer imports, and the frameworks that the documented examples use, if
-# installed.
+import psutil
+
+from p2pnode.errors import ControlError, NotRunning
+from p2pnode.monitoring.client import ask
+from tests.support.waiting import COME_S
+
+# Modules that `join`, the first optimizer and a test file import, and the frameworks that the
+# documented examples use, if installed.
 IMPORTS = (
+    "p2pnode.loop.swarm",
     "torch._dynamo",
+    "pytest",
     "transformers.trainer",
     "transformers.models.vit.modeling_vit",
     "lightning",
@@ -79,6 +88,30 @@ def forked(
         for process in processes:
             process.kill()
             process.join()
+
+
+def end_well(processes: list[BaseProcess]) -> None:
+    for process in processes:
+        process.join()
+        assert process.exitcode == 0, process
+
+
+def invitation_of(directory: Path, script: Sequence[BaseProcess] = ()) -> str:
+    """Return an invitation from the node in the directory, once the script has started it."""
+    end = time.monotonic() + COME_S
+    while True:
+        try:
+            return str(ask(directory, {"do": "invite"})["invitation"])
+        except (NotRunning, ControlError):
+            assert time.monotonic() < end, "no node came up"
+            assert not script or script[0].is_alive()
+            time.sleep(0.2)
+
+
+def kill_with_node(*ignored: object) -> None:
+    """Send SIGKILL to this script and its node."""
+    for process in (*psutil.Process().children(), psutil.Process()):
+        process.kill()
 
 
 def _work(

@@ -2,34 +2,42 @@
 
 from __future__ import annotations
 
-import io
 import json
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import redirect_stderr
+import os
+from collections.abc import Callable, Iterator
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
 from safetensors.torch import load_file
-from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
+from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ErrorCode
 from p2pnode.learning.digest import weights_digest
-from tests.p2pnode.loop.test_scripts import end_well, invitation_of
-from tests.support.scripts import forked
+from tests.p2pnode.integrations.frameworks import (
+    Classifier,
+    as_rows,
+    lightning_classifier,
+    lightning_trainer,
+    needs_frameworks,
+    training_arguments,
+)
+from tests.support.errors import raises
+from tests.support.scripts import end_well, forked, invitation_of
+from tests.support.sites import (
+    ALONE,
+    Captured,
+    Site,
+    at_once,
+)
+from tests.support.threads import in_thread
+from tests.virtual.inline import InlineLab
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.skipif(
-        not (find_spec("lightning") and find_spec("transformers")),
-        reason="pip install --no-deps -r .ci/requirements-frameworks.txt",
-    ),
-]
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore"), needs_frameworks]
 
 SAMPLES = {"ann": 320, "bob": 112}
 BATCH_SIZE = 16
@@ -46,11 +54,9 @@ def make_data(member: str, *, seed: int) -> tuple[Tensor, Tensor]:
     return inputs, (inputs[:, :3] + noise).argmax(1)
 
 
-def digest_of(weights: Mapping[str, Tensor]) -> str:
-    return weights_digest(dict(weights))
-
-
-def fit_lightning(directory: Path, *, counts_steps: bool, max_steps: int = -1) -> dict[str, Any]:
+def fit_lightning(
+    directory: Path, *, counts_steps: bool = False, max_steps: int = -1
+) -> dict[str, Any]:
     import lightning.pytorch as lightning
 
     from p2pnode.integrations.lightning import SwarmCallback
@@ -58,20 +64,13 @@ def fit_lightning(directory: Path, *, counts_steps: bool, max_steps: int = -1) -
     result: dict[str, Any] = {"own": [], "monitored": [], "rates": [], "evaluated": []}
     validation = make_data(directory.name, seed=1)
 
-    class Net(lightning.LightningModule):  # type: ignore[misc]
-        def __init__(self) -> None:
-            super().__init__()
-            self.layer = nn.Linear(8, 3)
-
-        def training_step(self, batch: Any, index: int) -> Tensor:
-            return cross_entropy(self.layer(batch[0]), batch[1])
-
+    class Net(lightning_classifier()):
         def validation_step(self, batch: Any, index: int) -> None:
             loss = self.training_step(batch, index)
             self.log("val_loss", loss)
             if not self.trainer.sanity_checking:
                 result["own"].append(float(loss))
-                result["evaluated"].append(digest_of(self.state_dict()))
+                result["evaluated"].append(weights_digest(self.state_dict()))
 
         def configure_optimizers(self) -> dict[str, Any]:
             optimizer = torch.optim.SGD(self.parameters(), 0.1)
@@ -93,16 +92,12 @@ def fit_lightning(directory: Path, *, counts_steps: bool, max_steps: int = -1) -
     net = Net()
     stopping = lightning.callbacks.EarlyStopping("val_loss", min_delta=GAIN_MIN, patience=3)
     best = lightning.callbacks.ModelCheckpoint(directory / "best", monitor="val_loss")
-    ours = SwarmCallback(min_members=2, data_dir=directory / "node")
-    trainer = lightning.Trainer(
+    ours = SwarmCallback(min_members=2, data_dir=directory / "node", config=ALONE)
+    trainer = lightning_trainer(
         max_epochs=EPOCHS_MAX,
         max_steps=max_steps,
         val_check_interval=5 if counts_steps else None,
-        accelerator="cpu",
         callbacks=[stopping, best, ours],
-        logger=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
     )
     trainer.fit(
         net,
@@ -112,15 +107,15 @@ def fit_lightning(directory: Path, *, counts_steps: bool, max_steps: int = -1) -
     assert ours.outcome is not None
     assert best.best_model_score is not None
     return result | {
-        "best": digest_of(torch.load(best.best_model_path)["state_dict"]),
+        "best": weights_digest(torch.load(best.best_model_path)["state_dict"]),
         "best_loss": float(best.best_model_score),
-        "final": digest_of(net.state_dict()),
+        "final": weights_digest(net.state_dict()),
         "is_final": ours.outcome.is_final,
     }
 
 
 def fit_transformers(
-    directory: Path, *, counts_steps: bool, is_impatient: bool = False, max_steps: int = -1
+    directory: Path, *, counts_steps: bool = False, is_impatient: bool = False, max_steps: int = -1
 ) -> dict[str, Any]:
     """Ann lists the early stopping before the swarm's callback, and Bob after it."""
     import transformers
@@ -129,18 +124,13 @@ def fit_transformers(
 
     result: dict[str, Any] = {"own": [], "monitored": [], "rates": [], "evaluated": []}
 
-    class Net(nn.Module):
-        def __init__(self) -> None:
-            super().__init__()
-            self.layer = nn.Linear(8, 3)
-
+    class Net(Classifier):
         def forward(self, inputs: Tensor, labels: Tensor) -> dict[str, Tensor]:
-            logits = self.layer(inputs)
-            loss = cross_entropy(logits, labels)
+            outputs = super().forward(inputs, labels)
             if not self.training:
-                result["own"].append(float(loss))
-                result["evaluated"].append(digest_of(self.state_dict()))
-            return {"loss": loss, "logits": logits}
+                result["own"].append(float(outputs["loss"]))
+                result["evaluated"].append(weights_digest(self.state_dict()))
+            return outputs
 
     class Stopping(transformers.EarlyStoppingCallback):  # type: ignore[misc]
         def on_evaluate(self, args: Any, state: Any, control: Any, **others: Any) -> None:
@@ -148,13 +138,9 @@ def fit_transformers(
             result["monitored"].append(others["metrics"]["eval_loss"])
             result["rates"].append(others["optimizer"].param_groups[0]["lr"])
 
-    def rows(*, seed: int) -> list[dict[str, Tensor]]:
-        pairs = zip(*make_data(directory.name, seed=seed), strict=True)
-        return [{"inputs": inputs, "labels": label} for inputs, label in pairs]
-
     strategy = "steps" if counts_steps else "epoch"
-    settings = transformers.TrainingArguments(
-        str(directory / "out"),
+    settings = training_arguments(
+        directory,
         num_train_epochs=EPOCHS_MAX,
         max_steps=max_steps,
         per_device_train_batch_size=BATCH_SIZE,
@@ -165,26 +151,23 @@ def fit_transformers(
         eval_strategy=strategy,
         save_strategy=strategy,
         load_best_model_at_end=True,
-        report_to=[],
-        use_cpu=True,
-        disable_tqdm=True,
     )
     net = Net()
-    ours = SwarmCallback(min_members=2, data_dir=directory / "node")
+    ours = SwarmCallback(min_members=2, data_dir=directory / "node", config=ALONE)
     stopping = Stopping(early_stopping_patience=3, early_stopping_threshold=GAIN_MIN)
     if is_impatient:  # It stops after the second epoch, although the loss is falling.
         stopping = Stopping(early_stopping_patience=1, early_stopping_threshold=100.0)
     trainer = transformers.Trainer(
         net,
         settings,
-        train_dataset=rows(seed=0),
-        eval_dataset=rows(seed=1),
+        train_dataset=as_rows(*make_data(directory.name, seed=0)),
+        eval_dataset=as_rows(*make_data(directory.name, seed=1)),
         callbacks=[stopping, ours] if directory.name == "ann" else [ours, stopping],
     )
     trainer.train()
     assert ours.outcome is not None
-    best = digest_of(load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors"))
-    assert digest_of(net.state_dict()) == best
+    best = weights_digest(load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors"))
+    assert weights_digest(net.state_dict()) == best
     return result | {
         "best": best,
         "best_loss": trainer.state.best_metric,
@@ -196,32 +179,37 @@ def fit_transformers(
 Fit = Callable[..., dict[str, Any]]
 
 
-def run_member(fit: Fit, directory: Path, counts_steps: bool) -> None:
-    try:
-        result = fit(directory, counts_steps=counts_steps)
-    except ConfigError as error:
-        result = {"error": error.code.name}
-    (directory / RESULT_FILE).write_text(json.dumps(result))
+def run_member(fit: Fit, directory: Path) -> None:
+    (directory / RESULT_FILE).write_text(json.dumps(fit(directory)))
 
 
-def run_both(fit: Fit, directory: Path, *, counts_steps: bool = False) -> list[dict[str, Any]]:
+def run_in_processes(fit: Fit, directory: Path) -> list[dict[str, Any]]:
     """Return the results of Ann and Bob, who run in two processes."""
     ann = directory / "ann"
     bob = directory / "bob"
-    with forked(run_member, fit, ann, counts_steps, output=directory / "ann.out") as first:
+    with forked(run_member, fit, ann, output=directory / "ann.out") as first:
         invitation = invitation_of(ann / "node", first)
         output = directory / "bob.out"
-        with forked(
-            run_member, fit, bob, counts_steps, output=output, P2PNODE_JOIN=invitation
-        ) as second:
+        with forked(run_member, fit, bob, output=output, P2PNODE_JOIN=invitation) as second:
             end_well([*first, *second])
     return [json.loads((member / RESULT_FILE).read_text()) for member in (ann, bob)]
+
+
+def run_both(fit: Callable[[Path], Any], lab: InlineLab) -> list[Any]:
+    """Return the results of Ann and Bob, who run in virtual time."""
+    ann = in_thread(partial(fit, lab.directory / "ann"))
+    with patch.dict(os.environ, P2PNODE_JOIN=invitation_of(lab.directory / "ann/node")):
+        return at_once(ann.result, partial(fit, lab.directory / "bob"))
+
+
+def warnings_in(capsys: Captured) -> list[str]:
+    return [line for line in capsys.readouterr().err.splitlines() if "p2pnode: warn" in line]
 
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("fit", [fit_lightning, fit_transformers])
 def test_members_stop_at_one_epoch_with_one_model(fit: Fit, tmp_path: Path) -> None:
-    ann, bob = run_both(fit, tmp_path)
+    ann, bob = run_in_processes(fit, tmp_path)
     own_losses = torch.tensor([ann.pop("own"), bob.pop("own")])
     assert ann == bob
 
@@ -234,42 +222,30 @@ def test_members_stop_at_one_epoch_with_one_model(fit: Fit, tmp_path: Path) -> N
     assert ann["is_final"]
 
 
-def test_the_best_model_stays_if_it_is_the_last_that_was_evaluated(tmp_path: Path) -> None:
-    ann, bob = run_both(partial(fit_transformers, is_impatient=True), tmp_path)
+@pytest.mark.third_party
+def test_the_best_model_stays_if_it_is_the_last_that_was_evaluated(lab: InlineLab) -> None:
+    ann, bob = run_both(partial(fit_transformers, is_impatient=True), lab)
     assert ann["final"] == bob["final"] == ann["best"] == ann["evaluated"][-1]
 
 
+@pytest.mark.third_party
 @pytest.mark.parametrize("fit", [fit_lightning, fit_transformers])
-def test_evaluations_counted_in_steps_are_refused_if_plans_differ(fit: Fit, tmp_path: Path) -> None:
-    refusal = {"error": ErrorCode.CONFLICTING_SETTINGS.name}
-    assert run_both(fit, tmp_path, counts_steps=True) == [refusal, refusal]
+@pytest.mark.parametrize("options", [{"counts_steps": True}, {"max_steps": 140}], ids=str)
+def test_evaluations_at_different_points_of_the_plans_are_refused(
+    fit: Fit, options: dict[str, Any], lab: InlineLab
+) -> None:
+    def script(directory: Path) -> None:
+        with raises(ErrorCode.CONFLICTING_SETTINGS):
+            fit(directory, **options)
+
+    run_both(script, lab)
 
 
-@pytest.mark.parametrize("fit", [fit_lightning, fit_transformers])
-def test_equal_steps_with_unequal_epochs_are_refused(fit: Fit, tmp_path: Path) -> None:
-    refusal = {"error": ErrorCode.CONFLICTING_SETTINGS.name}
-    assert run_both(partial(fit, max_steps=140), tmp_path) == [refusal, refusal]
-
-
-def fit_without_a_monitor(directory: Path, *, counts_steps: bool, variant: str) -> dict[str, Any]:
-    """Return the digests of the last checkpoint and of the model, and what was printed."""
+def fit_without_a_monitor(directory: Path, *, variant: str) -> dict[str, Any]:
+    """Return the digests of the last checkpoint and of the model."""
     import lightning.pytorch as lightning
 
     from p2pnode.integrations.lightning import SwarmCallback
-
-    class Net(lightning.LightningModule):  # type: ignore[misc]
-        def __init__(self) -> None:
-            super().__init__()
-            self.layer = nn.Linear(8, 3)
-
-        def training_step(self, batch: Any, index: int) -> Tensor:
-            return cross_entropy(self.layer(batch[0]), batch[1])
-
-        def validation_step(self, batch: Any, index: int) -> None:
-            self.log("val_loss", self.training_step(batch, index))
-
-        def configure_optimizers(self) -> torch.optim.Optimizer:
-            return torch.optim.SGD(self.parameters(), 0.1)
 
     class EpochAveraging(lightning.callbacks.WeightAveraging):  # type: ignore[misc]
         def should_update(self, step_idx: int | None = None, epoch_idx: int | None = None) -> bool:
@@ -290,46 +266,43 @@ def fit_without_a_monitor(directory: Path, *, counts_steps: bool, variant: str) 
     if variant == "by steps":
         last = lightning.callbacks.ModelCheckpoint(directory / "last", monitor="val_loss")
         settings = {"max_steps": 60, "val_check_interval": 15, "check_val_every_n_epoch": None}
-    trainer = lightning.Trainer(
-        accelerator="cpu",
-        callbacks=[*callbacks, last, SwarmCallback(min_members=2, data_dir=directory / "node")],
-        logger=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
+    trainer = lightning_trainer(
+        callbacks=[
+            *callbacks,
+            last,
+            SwarmCallback(min_members=2, data_dir=directory / "node", config=ALONE),
+        ],
         **settings,
     )
-    net = Net()
-    with redirect_stderr(io.StringIO()) as stderr:
-        trainer.fit(net, DataLoader(Stream(), None) if variant == "stream" else loader, loader)
-    lines = stderr.getvalue().splitlines()
+    net = lightning_classifier()()
+    trainer.fit(net, DataLoader(Stream(), None) if variant == "stream" else loader, loader)
     return {
-        "file": digest_of(torch.load(last.best_model_path)["state_dict"]),
-        "model": digest_of(net.state_dict()),
-        "warnings": [each for each in lines if "p2pnode: warn" in each and "invit" not in each],
+        "file": weights_digest(torch.load(last.best_model_path)["state_dict"]),
+        "model": weights_digest(net.state_dict()),
     }
 
 
+@pytest.mark.third_party
 @pytest.mark.parametrize("variant", ["plain", "by steps", "average of epochs", "SWA"])
-def test_lightning_members_ship_one_file_without_a_warning(variant: str, tmp_path: Path) -> None:
-    ann, bob = run_both(partial(fit_without_a_monitor, variant=variant), tmp_path)
+def test_lightning_members_ship_one_file_without_a_warning(
+    variant: str, lab: InlineLab, capsys: Captured
+) -> None:
+    ann, bob = run_both(partial(fit_without_a_monitor, variant=variant), lab)
     assert ann == bob
-    assert not ann["warnings"]
+    assert not warnings_in(capsys)
 
 
-def test_an_average_of_local_steps_is_reported(tmp_path: Path) -> None:
+@pytest.mark.third_party
+def test_an_average_of_local_steps_is_reported(lab: InlineLab, capsys: Captured) -> None:
     from p2pnode.integrations.lightning import LOCAL_AVERAGE
 
-    ann, bob = run_both(partial(fit_without_a_monitor, variant="average of steps"), tmp_path)
+    ann, bob = run_both(partial(fit_without_a_monitor, variant="average of steps"), lab)
     assert ann["file"] != bob["file"]
     warning = f"p2pnode: {LOCAL_AVERAGE.format(name='WeightAveraging')}"
-    assert ann["warnings"] == bob["warnings"] == [warning]
+    assert warnings_in(capsys) == [warning] * 2
 
 
-def test_a_stream_without_a_length_needs_steps(tmp_path: Path) -> None:
-    fit = partial(fit_without_a_monitor, variant="stream")
-    ann = tmp_path / "ann"
-    ann.mkdir()
-    with forked(run_member, fit, ann, False, output=tmp_path / "out") as processes:
-        end_well(processes)
-    result = json.loads((ann / RESULT_FILE).read_text())
-    assert result == {"error": ErrorCode.INVALID_VALUE.name}
+@pytest.mark.third_party
+def test_a_stream_without_a_length_needs_steps(ann: Site) -> None:
+    with raises(ErrorCode.INVALID_VALUE):
+        fit_without_a_monitor(ann.directory, variant="stream")

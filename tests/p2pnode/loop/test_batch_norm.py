@@ -1,9 +1,8 @@
-"""Real members with BatchNorm and different data end with one model, including its buffers."""
+"""Members with BatchNorm and different data end with one model, including its buffers."""
 
 from __future__ import annotations
 
 import math
-import time
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,26 +13,26 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from p2pnode import Swarm
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.encoding.tensors import buffers_of
-from tests.p2pnode.loop.distributed.test_rendezvous import finish_rank, gathered, start_rank
-from tests.p2pnode.loop.test_planned import (  # noqa: F401 - fixtures
+from tests.support.commands import command
+from tests.support.ranks import finish_rank, gathered, run_job, start_rank
+from tests.support.sites import (
+    INPUTS,
+    LABELS,
     PLAN,
-    STEP_S,
     Captured,
     Site,
-    ann,
     at_once,
     one_outcome,
+    real_nodes,
 )
-from tests.p2pnode.loop.test_scripts import end_well
-from tests.p2pnode.loop.test_swarm import INPUTS, LABELS
-from tests.support.commands import command
-from tests.support.scripts import forked
 
 pytestmark = pytest.mark.long
 
+JOB_PLAN = 3 * PLAN
 OFFSETS = {"ann": 10.0, "bob": 12.0, "cat": 30.0}  # Of each member's last feature.
 
 
@@ -46,22 +45,16 @@ def network() -> Any:
 
 
 class Clinic(Site):
-    def join(self, steps: float = PLAN, model: nn.Module | None = None, **options: Any) -> None:
-        super().join(steps, model or network(), **options)
+    rate = 0.05
 
-    def train(self, steps: int, step_s: float = STEP_S) -> None:
-        model = self.swarm.model
-        optimizer = torch.optim.SGD(model.parameters(), 0.05)
-        for _ in range(steps):
-            batch = torch.randint(len(INPUTS), (32,))
-            feature = OFFSETS[self.name] + torch.randn(32, 1)
-            outputs = model.train()(torch.cat([INPUTS[batch], feature], dim=1))
-            loss = cross_entropy(outputs, LABELS[batch])
-            loss.backward()  # type: ignore[no-untyped-call]
-            optimizer.step()
-            optimizer.zero_grad()
-            time.sleep(step_s)  # simulates the duration of a step
-            self.swarm.step(loss)
+    def join(self, steps: float = PLAN, model: nn.Module | None = None, **options: Any) -> Swarm:
+        return super().join(steps, model or network(), **options)
+
+    def batch_loss(self) -> Tensor:
+        batch = torch.randint(len(INPUTS), (32,))
+        feature = OFFSETS[self.name] + torch.randn(32, 1)
+        outputs = self.swarm.model.train()(torch.cat([INPUTS[batch], feature], dim=1))
+        return cross_entropy(outputs, LABELS[batch])
 
     @property
     def is_measuring(self) -> bool:
@@ -78,7 +71,7 @@ class Clinic(Site):
 
 
 @pytest.fixture
-def pair(ann: Site, tmp_path: Path) -> tuple[Clinic, Clinic]:  # noqa: F811
+def pair(ann: Site, tmp_path: Path) -> tuple[Clinic, Clinic]:
     creator = Clinic(ann.directory)
     return creator, Clinic(tmp_path / "bob", creator)
 
@@ -91,9 +84,9 @@ def test_statistics_are_frozen_halfway_survive_a_restart_and_reach_a_late_member
     pair: tuple[Clinic, Clinic], tmp_path: Path, capsys: Captured
 ) -> None:
     first, second = pair
-    plan = 10 * PLAN
+    plan = 5 * PLAN
     meet(pair, plan)
-    capsys.readouterr()  # The invitation comes with a warning that it works only on this machine.
+    capsys.readouterr()
 
     def train_and_suspend(clinic: Clinic) -> Tensor:
         clinic.train(int(0.4 * plan))
@@ -181,11 +174,11 @@ def test_statistics_in_evaluation_mode_come_from_the_creator_and_never_change(
 def train_in_a_job(clinic: Clinic, result: Path) -> None:
     rank = start_rank()
     model = nn.parallel.DistributedDataParallel(network(), broadcast_buffers=False)
-    clinic.join(5 * PLAN, model, min_members=2)
-    clinic.train(4 * PLAN)
+    clinic.join(JOB_PLAN, model, min_members=2)
+    clinic.train(int(0.8 * JOB_PLAN))
     assert not clinic.is_measuring
     assert torch.equal(*gathered(clinic.statistics))
-    clinic.finish(5 * PLAN)
+    clinic.finish(JOB_PLAN)
     assert clinic.is_measuring
     assert torch.equal(*gathered(clinic.statistics))
     if rank == 0:
@@ -193,17 +186,17 @@ def train_in_a_job(clinic: Clinic, result: Path) -> None:
     finish_rank()
 
 
+@real_nodes
 def test_all_ranks_of_a_job_freeze(pair: tuple[Clinic, Clinic], tmp_path: Path) -> None:
     first, second = pair
 
     def script() -> None:
-        first.join(5 * PLAN, min_members=2)
-        first.train(5 * PLAN)
+        first.join(JOB_PLAN, min_members=2)
+        first.train(JOB_PLAN)
         assert first.is_measuring, "after the last step, as for SWA"
         first.swarm.close()
 
     result = tmp_path / "statistics.safetensors"
-    with forked(train_in_a_job, second, result, output=tmp_path / "out", count=2) as job:
-        at_once(script, partial(end_well, job))
+    run_job(train_in_a_job, second, result, beside=script)
     assert first.offset == pytest.approx(11, abs=0.3)
     assert torch.equal(load_file(result)["statistics"], first.statistics)

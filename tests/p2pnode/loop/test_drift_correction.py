@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -16,7 +16,6 @@ from torch import Tensor, nn
 from torch.optim import SGD, Adam, Optimizer
 from torch.testing import assert_close
 
-import p2pnode
 from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import RANK_SYNC_INTERVAL, LoopModel
@@ -26,11 +25,11 @@ from p2pnode.protocols.sparse.sync_interval import FRAGMENTS_MAX
 from p2pnode.protocols.wire.identity import author_of
 from tests.p2pnode.learning.test_optimizer_hook import RATE, SLOPE, Slope, half_correction, train
 from tests.p2pnode.loop import test_fragments
-from tests.p2pnode.loop.distributed.test_rendezvous import finish_rank, gathered, start_rank
-from tests.p2pnode.loop.test_scripts import end_well
-from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.gpu import gpu_process, record_traffic
-from tests.support.scripts import forked
+from tests.support.ranks import finish_rank, gathered, run_job, start_rank
+from tests.support.sites import (
+    Site,
+)
 from tests.support.sparse_loop import Loop, treat_models_as_large
 
 ROUNDS = 60
@@ -111,21 +110,15 @@ class Pair:
         return float(pooled.dist(ann.shared) / pooled.dist((ann.optimum + bob.optimum) / 2))
 
 
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
-
-
 @pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [
         {},
-        {"optimizer": ADAM},
-        {"dtype": torch.float16},
-        {"is_large": True},
-        {"is_large": True, "dtype": torch.bfloat16},
+        pytest.param({"optimizer": ADAM}, marks=pytest.mark.quality),
+        pytest.param({"dtype": torch.float16}, marks=pytest.mark.quality),
+        pytest.param({"is_large": True}, marks=pytest.mark.quality),
+        pytest.param({"is_large": True, "dtype": torch.bfloat16}, marks=pytest.mark.quality),
     ],
     ids=["sgd", "adam", "float16", "large", "large-bfloat16"],
 )
@@ -176,7 +169,7 @@ def waits_of_a_corrected_step(directory: Path) -> int:
         return sum(count for line, count in traffic.waits.items() if "optimizer_hook" in line)
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 def test_members_on_a_gpu_are_corrected_without_waiting(tmp_path: Path) -> None:
     with gpu_process(is_emulated=True, has_float64=False) as gpu:
         assert gpu.run(waits_of_a_corrected_step, tmp_path) == 0
@@ -187,9 +180,7 @@ def test_members_on_a_gpu_are_corrected_without_waiting(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("ending", ["close", "suspend", "failure"])
-def test_leaving_removes_the_hook(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str
-) -> None:
+def test_leaving_removes_the_hook(ann: Site, monkeypatch: pytest.MonkeyPatch, ending: str) -> None:
     model = Slope()
     optimizer = SGD(model.parameters(), RATE)
     hook = OptimizerHook(model, ["weight"])
@@ -200,7 +191,7 @@ def test_leaving_removes_the_hook(
         train(model, optimizer)
         return model.weight.grad
 
-    with p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE) as swarm:
+    with ann.join(math.inf, model) as swarm:
         swarm.step()
         assert_close(corrected_gradient(), SLOPE / 2)
         if ending == "failure":
@@ -245,8 +236,5 @@ def correct_ranks(dtype: torch.dtype, rate: float) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("dtype", "rate"), [(torch.float32, 0.01), (torch.float16, 1e-6)], ids=str)
-def test_ranks_stay_identical_while_they_are_corrected(
-    tmp_path: Path, dtype: torch.dtype, rate: float
-) -> None:
-    with forked(correct_ranks, dtype, rate, output=tmp_path / "out", count=2) as job:
-        end_well(job)
+def test_ranks_stay_identical_while_they_are_corrected(dtype: torch.dtype, rate: float) -> None:
+    run_job(correct_ranks, dtype, rate)

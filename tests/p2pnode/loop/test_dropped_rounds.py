@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -30,12 +30,6 @@ RATE = 0.003
 ROUNDS = 2 * FIRST_ROUNDS
 
 MakeLoop = Callable[..., TableLoop]
-
-
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
 
 
 @pytest.fixture
@@ -110,7 +104,13 @@ def test_other_weights_are_replaced_by_the_shared_model(
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_final", [False, True], ids=["training", "ending"])
-@pytest.mark.parametrize("parts", range(FRAGMENTS_MAX))
+@pytest.mark.parametrize(
+    "parts",
+    [
+        pytest.param(count, marks=() if count == 2 else pytest.mark.quality)
+        for count in range(FRAGMENTS_MAX)
+    ],
+)
 def test_no_fragment_of_a_large_model_carries_other_weights(
     parts: int, is_final: bool, tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:

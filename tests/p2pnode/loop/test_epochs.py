@@ -15,8 +15,6 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
-from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
 from torch.nn.functional import cross_entropy
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import DataLoader, TensorDataset
@@ -26,14 +24,22 @@ from p2pnode.errors import ErrorCode
 from p2pnode.learning.digest import weights_digest
 from p2pnode.loop.epochs import COPIES_WERE_LOCAL, EPOCH_UNFINISHED, LOCAL_STATE_DICT
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
-from tests.p2pnode.loop.distributed.test_rendezvous import finish_rank, gathered, start_rank
-from tests.p2pnode.loop.test_planned import Captured, Site, ann, at_once, bob, meet, one_outcome
-from tests.p2pnode.loop.test_scripts import end_well
-from tests.p2pnode.loop.test_swarm import INPUTS, LABELS, network
 from tests.support.errors import raises
-from tests.support.scripts import forked
+from tests.support.ranks import distribute, finish_rank, gathered, run_job, start_rank
+from tests.support.sites import (
+    INPUTS,
+    LABELS,
+    Captured,
+    Site,
+    at_once,
+    meet,
+    network,
+    one_outcome,
+    real_nodes,
+    take_step,
+    weights_of,
+)
 
-__all__ = ["ann", "bob"]  # Fixtures.
 pytestmark = pytest.mark.long
 
 EPOCHS = 4
@@ -54,11 +60,7 @@ def train_on(site: Site, batches: Iterable[Any]) -> None:
     model = site.swarm.model.train()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for inputs, labels in batches:
-        loss = cross_entropy(model(inputs), labels)
-        loss.backward()  # type: ignore[no-untyped-call]
-        optimizer.step()
-        optimizer.zero_grad()
-        site.swarm.step(loss)
+        take_step(site.swarm, optimizer, cross_entropy(model(inputs), labels))
 
 
 def digest_of(model: nn.Module) -> str:
@@ -256,7 +258,7 @@ def test_an_interrupted_script_exports_the_shared_model(
     exported = network()
     ann.swarm.run.export(tmp_path / "model.safetensors")
     exported.load_state_dict(load_file(tmp_path / "model.safetensors"))
-    assert (nn.utils.parameters_to_vector(exported.parameters()) - shared).abs().max() < 1
+    assert (weights_of(exported) - shared).abs().max() < 1
     with raises(ErrorCode.INVALID_VALUE):
         ann.swarm.run.export(tmp_path / "model.pt")
     bob.swarm.suspend()
@@ -285,17 +287,17 @@ def train_in_a_job(site: Site, result: Path) -> None:
     finish_rank()
 
 
+@real_nodes
 def test_all_ranks_of_a_compiled_job_end_each_epoch_with_the_shared_model(
     ann: Site, bob: Site, tmp_path: Path
 ) -> None:
-    def script() -> list[str]:
-        digests = train_epochs(ann, network(), swaps=False)
+    def script() -> None:
+        digests.extend(train_epochs(ann, network(), swaps=False))
         ann.swarm.close()
-        return digests
 
+    digests: list[str] = []
     result = tmp_path / "digests"
-    with forked(train_in_a_job, bob, result, output=tmp_path / "out", count=2) as job:
-        digests, _ = at_once(script, partial(end_well, job))
+    run_job(train_in_a_job, bob, result, beside=script)
     assert len(set(digests)) == EPOCHS
     for rank in range(2):
         assert result.with_suffix(f".{rank}").read_text().split() == digests
@@ -303,8 +305,7 @@ def test_all_ranks_of_a_compiled_job_end_each_epoch_with_the_shared_model(
 
 def validate_in_a_sharded_job(site: Site) -> None:
     start_rank()
-    model = network()
-    fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+    model = distribute(network(), "fsdp")
     join_for_epochs(site, model)
 
     def own_shard() -> Tensor:
@@ -321,15 +322,15 @@ def validate_in_a_sharded_job(site: Site) -> None:
     finish_rank()
 
 
+@real_nodes
 def test_a_sharded_job_returns_to_its_local_weights_after_a_validation(
-    ann: Site, bob: Site, tmp_path: Path
+    ann: Site, bob: Site
 ) -> None:
     def script() -> None:
         train_epochs(ann, network(), swaps=False)
         ann.swarm.close()
 
-    with forked(validate_in_a_sharded_job, bob, output=tmp_path / "out", count=2) as job:
-        at_once(script, partial(end_well, job))
+    run_job(validate_in_a_sharded_job, bob, beside=script)
 
 
 # What can't be right

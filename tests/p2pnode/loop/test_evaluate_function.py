@@ -15,14 +15,20 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-import p2pnode
 from p2pnode.errors import ConfigError
 from p2pnode.ipc.messages import EvaluateModel
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.sessions import session
-from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network, trained
+from tests.support.sites import (
+    INPUTS,
+    LABELS,
+    Captured,
+    Site,
+    network,
+    train_until,
+    weights_of,
+)
 from tests.support.sparse_loop import TableLoop, reported
-from tests.support.waiting import wait_for
 
 
 @pytest.fixture(autouse=True)
@@ -37,13 +43,14 @@ def train_and_evaluate(ours: TableLoop, peer: TableLoop) -> None:
         ours.session.evaluate_if_due()
 
 
-def test_a_loop_reports_the_held_out_loss_of_the_shared_model(tmp_path: Path) -> None:
-    with ExitStack() as stack:
-        ours = TableLoop(1, tmp_path, stack, evaluates=True).restore()
-        train_and_evaluate(ours, TableLoop(2, tmp_path, stack, shift=1).restore())
-        with ours.loop.holding(ours.session.shared_weights()):
-            shared_loss = float(ours.held_out_loss())
-        assert ours.ask(EvaluateModel()).test_loss == shared_loss > ours.held_out_loss()
+def test_a_loop_reports_the_held_out_loss_of_the_shared_model(
+    tmp_path: Path, stack: ExitStack
+) -> None:
+    ours = TableLoop(1, tmp_path, stack, evaluates=True).restore()
+    train_and_evaluate(ours, TableLoop(2, tmp_path, stack, shift=1).restore())
+    with ours.loop.holding(ours.session.shared_weights()):
+        shared_loss = float(ours.held_out_loss())
+    assert ours.ask(EvaluateModel()).test_loss == shared_loss > ours.held_out_loss()
 
 
 @pytest.mark.slow
@@ -74,15 +81,14 @@ def test_an_evaluation_leaves_the_training_unchanged(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_an_evaluation_that_fails_is_reported_once(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, stack: ExitStack, capsys: Captured
 ) -> None:
     class FailingLoop(TableLoop):
         def held_out_loss(self) -> Tensor:
             raise RuntimeError("out of memory")
 
-    with ExitStack() as stack:
-        ours = FailingLoop(1, tmp_path, stack, evaluates=True).restore()
-        train_and_evaluate(ours, TableLoop(2, tmp_path, stack).restore())
+    ours = FailingLoop(1, tmp_path, stack, evaluates=True).restore()
+    train_and_evaluate(ours, TableLoop(2, tmp_path, stack).restore())
     assert capsys.readouterr().err.count("out of memory") == 1
 
 
@@ -100,17 +106,15 @@ def test_inputs_of_an_evaluation_are_not_taken_for_training_inputs() -> None:
 
 
 @pytest.mark.long
-def test_evaluate_may_use_the_swarm(tmp_path: Path) -> None:
+def test_evaluate_may_use_the_swarm(ann: Site, bob: Site) -> None:
     model = network()
-    peer_model = network()
-    peer_optimizer = torch.optim.SGD(peer_model.parameters(), 0.05)
     calls = []
     refused = []
 
     def evaluate() -> Tensor:
-        given = nn.utils.parameters_to_vector(model.parameters())
+        given = weights_of(model)
         with swarm.shared() as metrics:
-            is_same = torch.equal(nn.utils.parameters_to_vector(model.parameters()), given)
+            is_same = torch.equal(weights_of(model), given)
             metrics["loss"] = 1.0
         if not refused:
             with pytest.raises(ConfigError) as error:
@@ -119,25 +123,8 @@ def test_evaluate_may_use_the_swarm(tmp_path: Path) -> None:
         calls.append((threading.current_thread(), is_same, swarm.status().mode))
         return cross_entropy(model(INPUTS), LABELS)
 
-    def is_evaluated() -> bool:
-        trained(model, swarm, 20)
-        for _ in range(20):
-            loss = cross_entropy(peer_model(INPUTS), LABELS)
-            loss.backward()  # type: ignore[no-untyped-call]
-            peer_optimizer.step()
-            peer_optimizer.zero_grad()
-            peer.step(loss)
-        return bool(calls and swarm.status().merges)
-
-    with p2pnode.join(
-        model, steps=math.inf, data_dir=tmp_path / "a", config=ALONE, evaluate=evaluate
-    ) as swarm:
-        invitation = swarm.invite()
-        with p2pnode.join(
-            peer_model, steps=math.inf, invitation=invitation, data_dir=tmp_path / "b", config=ALONE
-        ) as peer:
-            wait_for(is_evaluated, "a score of the shared model")
-            assert not reported(swarm)
-            peer.close()
+    with ann.join(math.inf, model, evaluate=evaluate) as swarm, bob.join(math.inf):
+        train_until((ann, bob), lambda: calls and swarm.status().merges, "the shared model's score")
+        assert not reported(swarm)
     assert set(calls) == {(threading.current_thread(), True, "sparse")}
     assert refused == ["evaluate"]

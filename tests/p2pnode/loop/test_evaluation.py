@@ -4,23 +4,22 @@ from __future__ import annotations
 
 import math
 import time
-from contextlib import ExitStack
 from functools import partial
-from pathlib import Path
 
 import pytest
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 
-import p2pnode
 from p2pnode import ConfigError, Swarm
 from p2pnode.loop.evaluation import LocalEvaluation
+from tests.support.sites import (
+    Site,
+    at_once,
+)
 from tests.support.sparse_loop import reported
-from tests.support.threads import in_thread
-from tests.support.waiting import COME_S, wait_for
+from tests.support.waiting import wait_for
 
-LOOPBACK = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
 STEPS = 200
 
 
@@ -48,36 +47,21 @@ def train_and_evaluate(swarm: Swarm, index: int, *, trains: bool) -> float:
 
 
 @pytest.mark.long
-def test_members_and_an_auditor_pool_their_evaluations_of_one_model(tmp_path: Path) -> None:
-    with ExitStack() as stack:
+def test_members_and_an_auditor_pool_their_evaluations_of_one_model(
+    ann: Site, bob: Site, cat: Site
+) -> None:
+    scripts = []
+    for index, site in enumerate((ann, bob, cat)):
+        swarm = site.join(STEPS, nn.Linear(4, 1), config={"evaluate_only": site is cat})
+        scripts.append(partial(train_and_evaluate, swarm, index, trains=site is not cat))
+    [squared_error] = set(at_once(*scripts))
 
-        def join(name: str, invitation: str | None, **settings: object) -> Swarm:
-            swarm = p2pnode.join(
-                nn.Linear(4, 1),
-                steps=STEPS,
-                invitation=invitation,
-                data_dir=tmp_path / name,
-                config={**LOOPBACK, "name": name, **settings},
-            )
-            stack.callback(swarm.close, wait=False)
-            return swarm
+    def is_complete() -> bool:
+        pooled = ann.swarm.status().evaluation.pooled
+        return pooled is not None and pooled.members == 3 and pooled.is_exact
 
-        first = join("first", None)
-        second = join("second", first.invite())
-        auditor = join("auditor", first.invite(), evaluate_only=True)
-        runs = [
-            in_thread(partial(train_and_evaluate, swarm, index, trains=swarm is not auditor))
-            for index, swarm in enumerate((first, second, auditor))
-        ]
-        [squared_error] = {run.result(COME_S) for run in runs}
-
-        def is_complete() -> bool:
-            pooled = first.status().evaluation.pooled
-            return pooled is not None and pooled.members == 3 and pooled.is_exact
-
-        wait_for(is_complete, "three evaluations of one model")
-        pooled = first.status().evaluation.pooled
-
+    wait_for(is_complete, "three evaluations of one model")
+    pooled = ann.swarm.status().evaluation.pooled
     assert pooled is not None
     assert pooled.metrics["rmse"] == pytest.approx(math.sqrt(squared_error), rel=1e-4)
     assert pooled.metrics["rmse"] < 0.5
@@ -91,8 +75,8 @@ def test_a_loss_alone_needs_its_count() -> None:
 
 
 @pytest.mark.long
-def test_metrics_of_a_few_samples_stay_out_of_the_shared_status(tmp_path: Path) -> None:
-    with p2pnode.join(nn.Linear(4, 2), steps=math.inf, data_dir=tmp_path, config=LOOPBACK) as swarm:
+def test_metrics_of_a_few_samples_stay_out_of_the_shared_status(ann: Site) -> None:
+    with ann.join(math.inf, nn.Linear(4, 2)) as swarm:
         for count in (4, 5):
             with swarm.shared():
                 metrics = swarm.report_evaluation(torch.ones(count), torch.ones(count).long())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from pathlib import Path
@@ -29,17 +29,14 @@ from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.storage.directory import BUDGET_FILE
 from tests.p2pnode.loop.test_drift_correction import ADAM, Pair
-from tests.p2pnode.loop.test_ending import start_pair, train_until
-from tests.p2pnode.loop.test_swarm import ALONE, network, trained
+from tests.support.sites import (
+    Site,
+    train_until,
+)
 from tests.support.sparse_loop import Loop
 from tests.support.threads import in_thread
 from tests.support.waiting import COME_S, wait_for
-
-
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
+from tests.virtual.inline import InlineLab
 
 
 @pytest.fixture
@@ -58,7 +55,7 @@ def save_sum(*authors: Loop) -> SaveSum:
 
 @pytest.mark.long
 def test_step_publishes_on_the_scripts_thread_without_a_request(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    lab: InlineLab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     threads = {}
 
@@ -71,8 +68,9 @@ def test_step_publishes_on_the_scripts_thread_without_a_request(
 
     monkeypatch.setattr(NodeProcess, "publish", recording(NodeProcess.publish))
     monkeypatch.setattr(LoopServer, "answer", recording(LoopServer.answer))
-    with ExitStack() as stack:
-        pair = start_pair(tmp_path, stack)
+    creator = Site(tmp_path / "creator")
+    pair = (creator, Site(tmp_path / "guest", creator))
+    with pair[0].join(math.inf), pair[1].join(math.inf):
         train_until(pair, lambda: all(each.swarm.status().merges for each in pair), "merges")
     assert threads[Publish] == {threading.current_thread()}
     assert TakeSteps not in threads
@@ -80,18 +78,18 @@ def test_step_publishes_on_the_scripts_thread_without_a_request(
 
 @pytest.mark.long
 def test_an_exchange_without_memory_fails_and_leaves_the_run_to_resume(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    lab: InlineLab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> None:
         raise torch.OutOfMemoryError
 
-    join = partial(p2pnode.join, steps=math.inf, data_dir=tmp_path, config=ALONE)
-    with monkeypatch.context() as patch, join(network()) as swarm:
+    site = Site(tmp_path / "node")
+    with monkeypatch.context() as patch, site.join(math.inf) as swarm:
         patch.setattr(LocalRounds, "step", fail)
         with pytest.raises(p2pnode.P2PNodeError) as raised:
-            wait_for(lambda: trained(swarm.model, swarm, 10), "the error")
+            wait_for(lambda: site.train(10), "the error")
     assert raised.value.code is p2pnode.ErrorCode.TRAINER_FAILED
-    with join(network()) as again:
+    with site.join(math.inf) as again:
         assert again.steps == swarm.steps > 0
         torch.testing.assert_close(again.model.state_dict(), swarm.model.state_dict())
 

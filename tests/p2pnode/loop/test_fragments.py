@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import ExitStack
 from copy import deepcopy
 from pathlib import Path
@@ -50,11 +49,14 @@ class Member(Loop):
         assert self.sparse.code.parameters % SLICE
         self.rate = 0.02
         self._generator = torch.Generator().manual_seed(author)
+        # Drawing new noise would take most of a step's time, so each step takes a random stretch.
+        self._noise = 0.05 * torch.randn(2 * SLICES * SLICE, generator=self._generator).to(device)
 
     @torch.no_grad()
     def step(self) -> None:
         for value, target in zip(self.model.parameters(), self.targets, strict=True):
-            noise = 0.05 * torch.randn(value.shape, generator=self._generator).to(value.device)
+            start = int(torch.randint(SLICES * SLICE, (), generator=self._generator))
+            noise = self._noise[start : start + value.numel()].view(value.shape)
             value += (self.rate * (target + noise - value)).to(value.dtype)
         self.loop.step(self.distance(self.weights))
 
@@ -74,12 +76,6 @@ class Member(Loop):
 @pytest.fixture(autouse=True)
 def every_model_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
     treat_models_as_large(monkeypatch)
-
-
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
 
 
 def make_pair(

@@ -22,11 +22,10 @@ from torch.nn.functional import interpolate
 
 import p2pnode
 from p2pnode.tasks.digits import digits
-from tests.p2pnode.loop.test_scripts import EXAMPLES, end_well, invitation_of
-from tests.support.scripts import forked, run_interruptibly
+from tests.p2pnode.loop.test_scripts import EXAMPLES
+from tests.support.scripts import end_well, forked, invitation_of, run_interruptibly
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.long
 CLASSES = 4
 GAIN_MIN = 0.15
 
@@ -58,6 +57,7 @@ def members(
         yield processes
 
 
+@pytest.mark.quality
 def test_cnn_learns_the_classes_of_a_peer_with_an_mlp(tmp_path: Path) -> None:
     images, labels = read_digits()
     images = images[labels < CLASSES]
@@ -84,6 +84,7 @@ def test_cnn_learns_the_classes_of_a_peer_with_an_mlp(tmp_path: Path) -> None:
     assert first.keys() != second.keys()
 
 
+@pytest.mark.third_party
 def test_prototypes_add_the_classes_of_a_peer(tmp_path: Path) -> None:
     if find_spec("transformers") is None:  # Importing it takes seconds.
         pytest.skip("pip install --no-deps -r .ci/requirements-frameworks.txt")

@@ -10,6 +10,9 @@ from safetensors.torch import load_file
 
 from p2pnode.monitoring.client import ask
 from tests.p2pnode.loop.test_runs import Member
+from tests.support.sites import (
+    Site,
+)
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
@@ -19,9 +22,9 @@ LEARNED_MIN = 0.4
 
 
 @pytest.fixture
-def ann(tmp_path: Path) -> Iterator[Member]:
+def ann(ann: Site, tmp_path: Path) -> Iterator[Member]:
     """Has trained a little, and has made no call while Bob joined, trained and left."""
-    ann = Member(tmp_path / "ann")
+    ann = Member(ann.directory)
     with ann.join(width=8) as swarm:
         bob = Member(tmp_path / "bob", swarm.invite())
         ann.train(0.3)

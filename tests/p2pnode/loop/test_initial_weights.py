@@ -7,7 +7,6 @@ import math
 import os
 import subprocess
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -24,10 +23,16 @@ from p2pnode.network.libp2p.plain_dial import DialIdentity
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
-from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.errors import raises
 from tests.support.processes import P2PNODE, environment
 from tests.support.runs import run_directory
+from tests.support.sites import (
+    ALONE,
+    Captured,
+    Site,
+    real_nodes,
+    take_step,
+)
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
@@ -42,39 +47,23 @@ def adapted(seed: int, dtype: torch.dtype) -> nn.Sequential:
 
 
 def test_a_newcomer_with_another_seed_and_precision_learns_from_the_creator(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ann: Site, bob: Site, capsys: Captured
 ) -> None:
-    creator_model = adapted(1, torch.float32)
-    newcomer_model = adapted(2, torch.bfloat16)
-    config = {**ALONE, "cycle_s": 0.05}
-    optimizer = torch.optim.SGD(creator_model[1].parameters(), 0.1)
+    creator = ann.join(math.inf, adapted(1, torch.float32))
+    newcomer = bob.join(math.inf, adapted(2, torch.bfloat16))
+    assert torch.equal(newcomer.model[1].weight, creator.model[1].weight.bfloat16())
+    assert "the run's weights" in capsys.readouterr().err
+    optimizer = ann.make_optimizer()
     inputs = torch.randn(32, 64)
-    with (
-        p2pnode.join(
-            creator_model, steps=math.inf, data_dir=tmp_path / "a", config=config
-        ) as creator,
-        p2pnode.join(
-            newcomer_model,
-            steps=math.inf,
-            invitation=creator.invite(),
-            data_dir=tmp_path / "b",
-            config=config,
-        ) as newcomer,
-    ):
-        assert torch.equal(newcomer_model[1].weight, creator_model[1].weight.bfloat16())
-        assert "the run's weights" in capsys.readouterr().err
 
-        def has_learned() -> bool:
-            for _ in range(20):
-                (creator_model(inputs) - 1).square().mean().backward()
-                optimizer.step()
-                optimizer.zero_grad()
-                creator.step()
-                newcomer.step()  # it learns nothing by itself
-            return float((newcomer_model(inputs.bfloat16()).detach() - 1).square().mean()) < 0.1
+    def has_learned() -> bool:
+        for _ in range(20):
+            take_step(creator, optimizer, (creator.model(inputs) - 1).square().mean())
+            newcomer.step()  # it learns nothing by itself
+        return float((newcomer.model(inputs.bfloat16()).detach() - 1).square().mean()) < 0.1
 
-        wait_for(has_learned, "the creator's work in the newcomer's model")
-        newcomer.close()
+    wait_for(has_learned, "the creator's work in the newcomer's model")
+    newcomer.close()
 
 
 def test_daemon_adopts_initial_weights_of_a_loop_and_non_member_gets_none(
@@ -115,45 +104,30 @@ def test_daemon_adopts_initial_weights_of_a_loop_and_non_member_gets_none(
     ).read_bytes()
 
 
+@real_nodes
 def test_newcomer_fetches_initial_weights_from_another_member_if_the_inviter_is_offline(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ann: Site, bob: Site, cat: Site, capsys: Captured
 ) -> None:
     models = [adapted(seed, torch.float32) for seed in (1, 2, 3)]
-    with p2pnode.join(models[0], steps=math.inf, data_dir=tmp_path / "a", config=ALONE) as creator:
-        first = creator.invite()
+    with ann.join(math.inf, models[0]) as creator:
+        bob.invitation = creator.invite()
         assert capsys.readouterr().err.count("works only on this machine") == 1
-        with p2pnode.join(
-            models[1], steps=math.inf, invitation=first, data_dir=tmp_path / "b", config=ALONE
-        ) as b:
-            wait_for(lambda: decode(creator.invite()).members, "an invitation that names b")
-            wait_for(lambda: len(ask(tmp_path / "b", {"do": "peers"})["roster"]) == 2, "the roster")
-            second = creator.invite()
-            creator.close()
-            with p2pnode.join(
-                models[2], steps=math.inf, invitation=second, data_dir=tmp_path / "c", config=ALONE
-            ) as newcomer:
-                wait_for(lambda: newcomer.status().peers, "a link")
-                newcomer.close()
-            b.close()
+        bob.join(math.inf, models[1])
+        wait_for(lambda: decode(creator.invite()).members, "an invitation that names Bob")
+        wait_for(lambda: len(ask(bob.directory, {"do": "peers"})["roster"]) == 2, "the roster")
+        cat.invitation = creator.invite()
+    with bob.swarm, cat.join(math.inf, models[2]) as newcomer:
+        wait_for(lambda: newcomer.status().peers, "a link")
     assert (newcomer.run.directory / INITIAL_WEIGHTS_FILE).read_bytes() == (
         creator.run.directory / INITIAL_WEIGHTS_FILE
     ).read_bytes()
     assert p2pnode.AlertCode.NOT_ADMITTED not in capsys.readouterr().err
 
 
-def test_guest_with_another_model_is_refused_and_can_correct_it(tmp_path: Path) -> None:
-    with p2pnode.join(
-        nn.Linear(2, 3), steps=math.inf, data_dir=tmp_path / "a", config=ALONE
-    ) as creator:
-        invitation = ask(tmp_path / "a", {"do": "invite", "uses": 1})["invitation"]
-        join = partial(
-            p2pnode.join,
-            steps=math.inf,
-            invitation=invitation,
-            data_dir=tmp_path / "b",
-            config=ALONE,
-        )
-        with raises(p2pnode.ErrorCode.MODEL_MISMATCH, "model"):
-            join(nn.Linear(2, 4))
-        join(nn.Linear(2, 3)).close()
-    assert [run.id for run in p2pnode.list_runs(data_dir=tmp_path / "b")] == [creator.run.id]
+def test_guest_with_another_model_is_refused_and_can_correct_it(ann: Site, bob: Site) -> None:
+    creator = ann.join(math.inf, nn.Linear(2, 3))
+    bob.invitation = ask(ann.directory, {"do": "invite", "uses": 1})["invitation"]
+    with raises(p2pnode.ErrorCode.MODEL_MISMATCH, "model"):
+        bob.join(math.inf, nn.Linear(2, 4))
+    bob.join(math.inf, nn.Linear(2, 3)).close()
+    assert [run.id for run in p2pnode.list_runs(data_dir=bob.directory)] == [creator.run.id]

@@ -16,14 +16,17 @@ import p2pnode
 from p2pnode.learning.files import stash
 from p2pnode.loop.joining import JOIN_VARIABLE
 from p2pnode.protocols.encoding.streamed import StreamedModel
-from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.large_loop import MODEL_BYTES, large_model
 from tests.support.processes import environment
+from tests.support.sites import (
+    ALONE,
+    Site,
+)
 
 
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-@pytest.mark.parametrize("has_same_weights", [True, False])
+@pytest.mark.parametrize("has_same_weights", [pytest.param(True, marks=pytest.mark.quality), False])
 def test_a_newcomer_needs_three_copies_at_most_and_fetches_only_weights_that_it_lacks(
     has_same_weights: bool, tmp_path: Path
 ) -> None:
@@ -67,7 +70,7 @@ def test_stash_is_unaffected_by_later_changes(
 
 @pytest.mark.long
 def test_shared_restores_tied_weights_from_a_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ann: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stash, "IN_MEMORY_BYTES_MAX", 0)
     words = nn.Embedding(9, 4)
@@ -75,10 +78,7 @@ def test_shared_restores_tied_weights_from_a_file(
     head.weight = words.weight
     model = nn.Sequential(words, head, nn.BatchNorm1d(9))
     expected = {name: value.clone() for name, value in model.state_dict().items()}
-    with (
-        p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE) as swarm,
-        swarm.shared(),
-    ):
+    with ann.join(math.inf, model) as swarm, swarm.shared():
         for value in model.state_dict().values():
             value.add_(1)
     torch.testing.assert_close(dict(model.state_dict()), expected, rtol=0, atol=0)

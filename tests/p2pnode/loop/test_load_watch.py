@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
-from pathlib import Path
+from contextlib import closing
 
 import pytest
 import torch
@@ -17,8 +16,10 @@ from p2pnode import OutcomeReason
 from p2pnode.integrations.callback import LoopCallback
 from p2pnode.loop.load_watch import LoadWatch
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
-from tests.p2pnode.loop.test_ending import Member, start_pair, train_until
-from tests.support.sparse_loop import disable_stride_limit
+from tests.support.sites import (
+    Site,
+    train_until,
+)
 
 Load = Callable[[nn.Module, nn.Module], object]  # Takes the model, and the source of the weights.
 
@@ -133,16 +134,7 @@ def test_buffers_local_layers_and_divergence_are_no_load(
     assert not has_loaded(watch)
 
 
-# With real nodes
-
-
-@pytest.fixture
-def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Member, Member]]:
-    disable_stride_limit(monkeypatch)
-    with ExitStack() as stack:
-        pair = start_pair(tmp_path, stack)
-        train_until(pair, lambda: all(each.swarm.status().merges > 2 for each in pair), "merges")
-        yield pair
+# With nodes
 
 
 @pytest.mark.long
@@ -150,24 +142,26 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Memb
     "loads", [("load_state_dict", "assign"), ("data.copy_", "vector_to_parameters")], ids="-".join
 )
 def test_the_best_weights_stay_in_the_model_and_in_the_run(
-    loads: tuple[str, str], pair: tuple[Member, Member]
+    loads: tuple[str, str], partners: tuple[Site, Site]
 ) -> None:
-    for member, load in zip(pair, loads, strict=True):
+    for member, load in zip(partners, loads, strict=True):
         with member.swarm.shared():
-            best = copy.deepcopy(member.model)
+            best = copy.deepcopy(member.swarm.model)
         member.train(60)
-        LOADS[load](member.model, copy.deepcopy(best))
+        LOADS[load](member.swarm.model, copy.deepcopy(best))
         with member.swarm.shared():
-            member.loss()
+            member.batch_loss()
         assert member.swarm.close().reason is OutcomeReason.LOADED
-        torch.testing.assert_close(member.model.state_dict(), best.state_dict(), rtol=0, atol=0)
+        torch.testing.assert_close(
+            member.swarm.model.state_dict(), best.state_dict(), rtol=0, atol=0
+        )
         saved = load_file(member.swarm.run.directory / LOCAL_MODEL_FILE)
         torch.testing.assert_close(saved, best.state_dict())
 
 
 @pytest.mark.long
-def test_swaps_updates_and_a_late_optimizer_step_are_no_load(pair: tuple[Member, Member]) -> None:
-    ours, peer = pair
+def test_swaps_updates_and_a_late_optimizer_step_are_no_load(partners: tuple[Site, Site]) -> None:
+    ours, peer = partners
     local = ours.weights
 
     def has_received() -> bool:
@@ -175,10 +169,12 @@ def test_swaps_updates_and_a_late_optimizer_step_are_no_load(pair: tuple[Member,
         return not torch.equal(ours.weights, local)
 
     train_until((peer,), has_received, "an update")
-    ours.model.get_parameter("unused").grad = torch.tensor([0.01])
-    ours.optimizer.step()
+    ours.swarm.model.get_parameter("unused").grad = torch.tensor([0.01])
+    ours.make_optimizer().step()
     with ours.swarm.shared():
-        ours.model.load_state_dict(peer.model.state_dict())  # The end of the block undoes this.
+        ours.swarm.model.load_state_dict(
+            peer.swarm.model.state_dict()
+        )  # The end of the block undoes this.
     assert ours.swarm.close().reason is not OutcomeReason.LOADED
 
     callback = LoopCallback()

@@ -1,4 +1,4 @@
-"""A member's mistakes are caught at that member, with real nodes. All keep one model."""
+"""A member's mistakes are caught at that member. All keep one model."""
 
 from __future__ import annotations
 
@@ -16,30 +16,33 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from p2pnode import AlertCode, Config, Node, Shard, Task, join
+from p2pnode import AlertCode, Config, Node, Shard, Task
 from p2pnode.errors import ErrorCode
 from p2pnode.node.daemon import run_daemon
+from p2pnode.node.startup import trainer_setup
+from p2pnode.node.trainers.supervisor import TrainerSupervisor
 from p2pnode.storage.sample_ring import SAMPLES_FILE
-from tests.p2pnode.loop import test_planned
-from tests.p2pnode.loop.test_planned import (
+from tests.support.errors import raises
+from tests.support.sensors import feed, readings, sensor_task
+from tests.support.sites import (
+    ALONE,
+    INPUTS,
+    LABELS,
     LOSS_MAX,
     PLAN,
     Captured,
     Site,
     at_once,
     meet,
+    network,
     one_outcome,
+    take_step,
 )
-from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network
-from tests.support.errors import raises
-from tests.support.sensors import feed, readings, sensor_task
+from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import COME_S, until, wait_for
 
-pytestmark = pytest.mark.realtime
+pytestmark = pytest.mark.long
 
-ann = test_planned.ann
-bob = test_planned.bob
-cat = test_planned.cat
 
 NO_PROGRESS = "not clearly better"
 
@@ -59,10 +62,7 @@ def train(
         optimizer.param_groups[0]["lr"] = rate * warm_up(step)
         batch = torch.randint(len(INPUTS), (batch_size,))
         loss = cross_entropy(model(scale * INPUTS[batch]), LABELS[batch])
-        loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        site.swarm.step(loss)
+        take_step(site.swarm, optimizer, loss)
 
 
 def finish(site: Site, steps: int = PLAN, **options: Any) -> None:
@@ -127,8 +127,7 @@ def test_the_override_that_the_error_names_admits_a_script(ann: Site, bob: Site)
     bob.join(math.inf)
     with raises(ErrorCode.SETUP_MISMATCH) as caught:
         wait_for(partial(train, bob, 3, rate=0.001), "the refusal")
-    config = ALONE | {caught.value.subject: False}
-    bob.swarm = join(network(), steps=math.inf, data_dir=bob.directory, config=config)
+    bob.join(math.inf, config={caught.value.subject: False})
     finish(bob, rate=0.001)
     wait_for(lambda: ann.swarm.status().contributors, "Bob's updates")
     ann.swarm.close()
@@ -205,41 +204,53 @@ def config_of(directory: Path, inviter: Node | None = None, **settings: Any) -> 
     return Config(data_dir=directory, join=invitations, threads=1, **local, **settings)
 
 
-@pytest.mark.parametrize("mistake", ["rate=0.001", "scale=0.01"])
-async def test_a_refused_daemon_exits_unless_it_overrides(tmp_path: Path, mistake: str) -> None:
+@pytest.mark.parametrize(
+    ("mistake", "trainer"), [("rate=0.001", TrainerSupervisor), ("scale=0.01", ThreadedTrainer)]
+)
+async def test_a_refused_daemon_exits_unless_it_overrides(
+    tmp_path: Path, mistake: str, trainer: type, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trainer_setup, "TrainerSupervisor", trainer)
     task = f"{__name__}:make_task({mistake})"
-    async with Node(config_of(tmp_path / "ann"), make_task) as ann:
+    async with Node(config_of(tmp_path / "ann"), make_task, trainer=ThreadedTrainer) as ann:
         for _ in range(2):  # A restart alone does not help.
             with raises(ErrorCode.SETUP_MISMATCH):
                 async with asyncio.timeout(COME_S):
                     await run_daemon(config_of(tmp_path / "bob", ann, task=task))
         await until(lambda: has_alert(ann, AlertCode.MEMBER_REFUSED))
         assert not ann.status().contributors
-        async with Node(config_of(tmp_path / "bob", ann, task=task, check_setup=False)):
+        async with Node(
+            config_of(tmp_path / "bob", ann, task=task, check_setup=False), trainer=ThreadedTrainer
+        ):
             await until(lambda: ann.status().contributors)
             await until(lambda: not has_alert(ann, AlertCode.MEMBER_REFUSED))
 
 
 async def test_a_device_is_refused_once_it_has_samples(tmp_path: Path) -> None:
-    async with Node(config_of(tmp_path / "ann"), sensor_task) as ann:
+    async with Node(config_of(tmp_path / "ann"), sensor_task, trainer=ThreadedTrainer) as ann:
         feed(ann, 32)
         await until(lambda: ann.status().steps)
         with raises(ErrorCode.SETUP_MISMATCH):
-            async with Node(config_of(tmp_path / "bob", ann), sensor_task) as bob:
+            async with Node(
+                config_of(tmp_path / "bob", ann), sensor_task, trainer=ThreadedTrainer
+            ) as bob:
                 for inputs, label in zip(*readings(32, seed=1), strict=True):
                     bob.add_sample(100 * inputs, label)
                 await until(lambda: bob.add_sample(100 * inputs, label))
         assert not ann.status().contributors
         (tmp_path / "bob" / SAMPLES_FILE).unlink()
-        async with Node(config_of(tmp_path / "bob", ann), sensor_task) as bob:
+        async with Node(
+            config_of(tmp_path / "bob", ann), sensor_task, trainer=ThreadedTrainer
+        ) as bob:
             feed(bob, 32)
             await until(lambda: ann.status().contributors)
 
 
 @pytest.mark.parametrize("is_odd", [False, True])
 async def test_a_daemon_reports_a_lack_of_progress(
-    tmp_path: Path, is_odd: bool, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, is_odd: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(trainer_setup, "TrainerSupervisor", ThreadedTrainer)
     caplog.set_level(logging.INFO, "p2pnode")
     task = f"{__name__}:make_task(is_odd={is_odd})"
     await run_daemon(config_of(tmp_path / "ann", task=task, steps=50))

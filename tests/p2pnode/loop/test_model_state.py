@@ -13,8 +13,11 @@ import p2pnode
 from p2pnode.errors import ErrorCode
 from p2pnode.loop.joining import WEIGHTS_REPLACED
 from tests.support.errors import raises
-
-LOOPBACK = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
+from tests.support.sites import (
+    ALONE,
+    Captured,
+    Site,
+)
 
 
 def stateful_model(seed: int) -> nn.Module:
@@ -30,39 +33,27 @@ def stateful_model(seed: int) -> nn.Module:
 def test_lazy_layer_is_refused(has_weights: bool, tmp_path: Path) -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.LazyBatchNorm1d(affine=has_weights))
     with raises(ErrorCode.UNSUPPORTED_MODEL):
-        p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=LOOPBACK)
+        p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE)
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.complex64], ids=str)
 def test_wide_parameters_are_refused(dtype: torch.dtype, tmp_path: Path) -> None:
     with raises(ErrorCode.UNSUPPORTED_MODEL, "model"):
-        p2pnode.join(
-            nn.Linear(2, 2, dtype=dtype), steps=math.inf, data_dir=tmp_path, config=LOOPBACK
-        )
+        p2pnode.join(nn.Linear(2, 2, dtype=dtype), steps=math.inf, data_dir=tmp_path, config=ALONE)
 
 
 @pytest.mark.long
 def test_guest_keeps_its_seed_and_is_warned_of_copies_and_buffers(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ann: Site, bob: Site, capsys: Captured
 ) -> None:
     model = stateful_model(2)
-    with p2pnode.join(
-        stateful_model(1), steps=math.inf, data_dir=tmp_path / "ann", config=LOOPBACK
-    ) as ann:
-        assert WEIGHTS_REPLACED not in capsys.readouterr().err
-        with p2pnode.join(
-            model,
-            steps=math.inf,
-            invitation=ann.invite(),
-            data_dir=tmp_path / "bob",
-            config=LOOPBACK,
-        ) as bob:
-            assert WEIGHTS_REPLACED in capsys.readouterr().err
-            assert bob.run.id == ann.run.id
-            assert model.get_parameter("seed").tolist() == [2, 0]
-            for _ in range(4):
-                model.get_buffer("codebook").add_(1)
-                bob.step()
-            assert capsys.readouterr().err.count("'codebook'") == 1
-            bob.close()
-        ann.close()
+    ann.join(math.inf, stateful_model(1))
+    assert WEIGHTS_REPLACED not in capsys.readouterr().err
+    with bob.join(math.inf, model) as swarm:
+        assert WEIGHTS_REPLACED in capsys.readouterr().err
+        assert swarm.run.id == ann.swarm.run.id
+        assert model.get_parameter("seed").tolist() == [2, 0]
+        for _ in range(4):
+            model.get_buffer("codebook").add_(1)
+            swarm.step()
+        assert capsys.readouterr().err.count("'codebook'") == 1

@@ -25,15 +25,23 @@ from p2pnode.monitoring.client import ask
 from p2pnode.node.persistence.last_start import read_last_start
 from p2pnode.storage.directory import LOG_FILE
 from p2pnode.storage.lock import lock_holder
-from tests.p2pnode.loop.test_swarm import ALONE, network, trained
 from tests.support.errors import raises
 from tests.support.processes import environment
+from tests.support.sites import (
+    ALONE,
+    Site,
+    network,
+    real_nodes,
+)
 from tests.support.waiting import COME_S, wait_for
 
 KILLED_WITH_WORKER = f"""
 import os, sys, torch, p2pnode
 model = torch.nn.Linear(4, 2)
 swarm = p2pnode.join(model, steps=float("inf"), data_dir=sys.argv[1], config={ALONE})
+while swarm.status().steps < 50:
+    for _ in range(50):
+        swarm.step(1.0)
 if os.fork() == 0:
     sys.stdin.read()
     os._exit(0)
@@ -178,18 +186,18 @@ def test_a_killed_node_fails_pending_and_later_calls(node: NodeProcess) -> None:
     assert isinstance(node.submit(ReadStatus()).exception(0), NotRunning)
 
 
+@real_nodes
 @pytest.mark.long
-def test_the_step_after_the_death_of_the_node_raises_and_names_its_log(tmp_path: Path) -> None:
-    model = network()
-    swarm = p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE)
-    trained(model, swarm, 50)
+def test_the_step_after_the_death_of_the_node_raises_and_names_its_log(ann: Site) -> None:
+    swarm = ann.join(math.inf)
+    ann.train(50)
     process = psutil.Process(swarm.status().pid)
     process.kill()
     with pytest.raises(NotRunning):
         swarm.status()
     with pytest.raises(NotRunning) as raised, swarm:
-        trained(model, swarm, 1)
-    assert str(tmp_path / LOG_FILE) in str(raised.value)
+        ann.train(1)
+    assert str(ann.directory / LOG_FILE) in str(raised.value)
     assert not process.is_running()
 
 
@@ -200,21 +208,22 @@ def test_the_node_of_a_killed_script_exits_although_a_forked_worker_lives(tmp_pa
         assert script.wait(COME_S) == -signal.SIGKILL
         wait_for(lambda: not lock_holder(tmp_path), "the node's end")
     log = (tmp_path / LOG_FILE).read_text()
+    assert "the training loop has ended" in log
     assert "ERROR" not in log
     assert "Traceback" not in log
 
 
+@real_nodes
 @pytest.mark.long
-def test_a_loop_closes_while_the_stop_command_ends_its_node(tmp_path: Path) -> None:
-    model = network()
-    with p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE) as swarm:
-        trained(model, swarm, 50)
-        ask(tmp_path, {"do": "stop"})
+def test_a_loop_closes_while_the_stop_command_ends_its_node(ann: Site) -> None:
+    with ann.join(math.inf) as swarm:
+        ann.train(50)
+        ask(ann.directory, {"do": "stop"})
         try:
             outcome = swarm.close()
         except P2PNodeError as error:  # The node was faster.
             assert error.code is ErrorCode.NO_FINAL_MODEL  # noqa: PT017 - either may win
         else:
             assert not outcome.is_shared
-    assert lock_holder(tmp_path) is None
-    assert "Traceback" not in (tmp_path / LOG_FILE).read_text()
+    assert lock_holder(ann.directory) is None
+    assert "Traceback" not in (ann.directory / LOG_FILE).read_text()

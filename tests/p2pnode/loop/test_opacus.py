@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 import time
+from bisect import bisect
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
@@ -22,8 +23,11 @@ from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.privacy.loop_budget import LoopBudget, find_step_counter
 from p2pnode.protocols.api.jobs import PrivacySpent
-from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.errors import raises
+from tests.support.sites import (
+    Captured,
+    Site,
+)
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -54,22 +58,22 @@ def private_loop(norm: nn.Module | None = None, **options: Any) -> tuple[Any, ..
     )
 
 
+def epsilon_after(steps: int) -> float:
+    engine, _, optimizer, loader = private_loop()
+    engine.accountant.history = [(optimizer.noise_multiplier, loader.sample_rate, steps)]
+    return engine.get_epsilon(1e-5)
+
+
 def test_peers_receive_only_steps_within_the_privacy_budget(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ann: Site, bob: Site, capsys: Captured
 ) -> None:
     (engine, model, optimizer, loader) = private_loop()
+    first_secret_step = bisect(range(1000), 3.05, key=epsilon_after)
     lab_model = nn.Linear(8, 2)
-    config = {**ALONE, "cycle_s": 0.05}
-    private = {**config, "private": {"epsilon": 3}}
+    private = {"private": {"epsilon": 3}}
     with (
-        p2pnode.join(lab_model, steps=math.inf, data_dir=tmp_path / "lab", config=config) as lab,
-        p2pnode.join(
-            model,
-            steps=math.inf,
-            invitation=lab.invite(),
-            data_dir=tmp_path / "clinic",
-            config=private,
-        ) as clinic,
+        ann.join(math.inf, lab_model) as lab,
+        bob.join(math.inf, model, config=private) as clinic,
     ):
         assert 0 not in (torch.initial_seed(), loader.batch_sampler.generator.initial_seed())
 
@@ -78,7 +82,7 @@ def test_peers_receive_only_steps_within_the_privacy_budget(
                 optimizer.zero_grad()
                 (loss := nn.functional.cross_entropy(model(inputs), labels)).backward()
                 optimizer.step()
-                if engine.get_epsilon(1e-5) > 3.05:
+                if engine.accountant.history[-1][-1] >= first_secret_step:
                     model._module.bias.data += 5  # as if it had learned a secret
                 clinic.step(loss)
                 lab.step()
@@ -100,12 +104,7 @@ def test_peers_receive_only_steps_within_the_privacy_budget(
         assert lab_model.bias.abs().max() < 2
     assert "the privacy budget of epsilon 3 is spent" in capsys.readouterr().err
     later = private_loop()
-    with p2pnode.join(
-        later[1],
-        steps=math.inf,
-        data_dir=tmp_path / "clinic",
-        config={**ALONE, "private": {"epsilon": 900}},
-    ) as again:
+    with bob.join(math.inf, later[1], config={"private": {"epsilon": 900}}) as again:
         assert again.status().privacy.epsilon == pytest.approx(
             engine.get_epsilon(1e-5), rel=0.01
         ), "all steps are kept"
@@ -116,20 +115,15 @@ def test_peers_receive_only_steps_within_the_privacy_budget(
         )
     assert "made a step without Opacus" in capsys.readouterr().err
     with raises(ErrorCode.PRIVACY_CHANGED):
-        p2pnode.join(later[1], steps=math.inf, data_dir=tmp_path / "clinic", config=ALONE)
+        bob.join(math.inf, later[1])
 
 
-def test_a_loop_whose_steps_cannot_be_counted_is_refused(tmp_path: Path) -> None:
+def test_a_loop_whose_steps_cannot_be_counted_is_refused(ann: Site) -> None:
     with raises(ErrorCode.PRIVACY_UNSUPPORTED, "private"):
-        p2pnode.join(
-            nn.Linear(8, 2),
-            steps=math.inf,
-            data_dir=tmp_path,
-            config={**ALONE, "private": {"epsilon": 3}},
-        )
+        ann.join(math.inf, nn.Linear(8, 2), config={"private": {"epsilon": 3}})
     loop = private_loop(poisson_sampling=False)
     with raises(ErrorCode.PRIVACY_UNSUPPORTED, "poisson_sampling"):
-        p2pnode.join(loop[1], steps=math.inf, data_dir=tmp_path, config=ALONE)
+        ann.join(math.inf, loop[1])
 
 
 def make_steps(
@@ -143,13 +137,13 @@ def make_steps(
         after()
 
 
-def test_a_privacy_budget_holds_across_runs(tmp_path: Path) -> None:
-    config = {**ALONE, "private": {"epsilon": 3}}
+def test_a_privacy_budget_holds_across_runs(ann: Site) -> None:
+    config = {"private": {"epsilon": 3}}
 
     def run_trial(steps: int) -> tuple[float, float]:
         """Return the node's epsilon at the start, and the epsilon of this trial alone."""
         engine, model, *_ = loop = private_loop()
-        with p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=config) as swarm:
+        with ann.join(math.inf, model, config=config) as swarm:
             assert swarm.steps == 0
             inherited = swarm.status().privacy.epsilon
             make_steps(loop, steps, swarm.step)
@@ -164,11 +158,11 @@ def test_a_privacy_budget_holds_across_runs(tmp_path: Path) -> None:
 
 
 def test_join_says_when_the_budget_ends_and_the_outcome_has_epsilon(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ann: Site, capsys: Captured
 ) -> None:
     engine, model, *_ = loop = private_loop()
-    config = {**ALONE, "private": {"epsilon": 2}}
-    with p2pnode.join(model, steps=1000, data_dir=tmp_path, config=config) as swarm:
+    config = {"private": {"epsilon": 2}}
+    with ann.join(1000, model, config=config) as swarm:
         announced = re.search(r"warning: .* until step (\d+) of 1,000", capsys.readouterr().err)
         assert announced is not None
         make_steps(loop, int(announced[1]), swarm.step)
@@ -179,12 +173,10 @@ def test_join_says_when_the_budget_ends_and_the_outcome_has_epsilon(
     assert engine.get_epsilon(1e-5) > 2
 
 
-def test_batch_norm_without_trained_parameters_is_refused_while_it_mixes_samples(
-    tmp_path: Path,
-) -> None:
+def test_batch_norm_without_trained_parameters_is_refused_while_it_mixes_samples(ann: Site) -> None:
     norm = nn.BatchNorm1d(8, affine=False)
     _, model, *_ = loop = private_loop(norm)
-    join = partial(p2pnode.join, model, steps=math.inf, data_dir=tmp_path, config=ALONE)
+    join = partial(ann.join, math.inf, model)
     with raises(ErrorCode.PRIVACY_UNSUPPORTED, "model"):
         join()
 
@@ -208,6 +200,7 @@ def spent_by(loop: tuple[Any, ...], directory: Path, work: Callable[[], None]) -
     return spent
 
 
+@pytest.mark.third_party
 def test_varying_noise_is_accounted_with_a_small_overestimate(
     tmp_path: Path,
 ) -> None:
@@ -234,9 +227,7 @@ def test_steps_count_once_in_each_directory_that_a_loop_joins_from(tmp_path: Pat
     assert counts == [2, 4, 6, 6]
 
 
-def test_reports_steps_that_may_count_twice(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_reports_steps_that_may_count_twice(tmp_path: Path, capsys: Captured) -> None:
     first = private_loop()
     second = private_loop()
     make_steps(first, 5)

@@ -1,4 +1,4 @@
-"""Planned runs with real nodes: members advance together, decide together, and end together."""
+"""Planned runs: members advance together, decide together, and end together."""
 
 from __future__ import annotations
 
@@ -6,179 +6,55 @@ import json
 import math
 import signal
 import time
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import asdict
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
-import psutil
 import pytest
 import torch
 import torch.distributed as dist
 from safetensors import safe_open
 from safetensors.torch import load_file
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
 
 import p2pnode
 from p2pnode import Outcome, OutcomeReason
-from p2pnode.errors import ControlError, ErrorCode, NotRunning
+from p2pnode.errors import ErrorCode
 from p2pnode.ipc.calls import CallMean
 from p2pnode.loop.member import ALL_ARE_PRIVATE
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.stepping import RUN_HAS_ENDED
-from p2pnode.monitoring.client import ask
 from p2pnode.protocols.rounds.planned.progress import MEAN_VALUES_MAX
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from p2pnode.storage.lock import lock_holder
-from tests.p2pnode.loop.distributed.test_rendezvous import finish_rank, gathered, start_rank
 from tests.p2pnode.loop.test_opacus import make_steps, private_loop
-from tests.p2pnode.loop.test_scripts import end_well
-from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network
 from tests.support.commands import command
 from tests.support.errors import raises
-from tests.support.scripts import forked
+from tests.support.ranks import finish_rank, gathered, run_job, start_rank
+from tests.support.scripts import forked, kill_with_node
+from tests.support.sites import (
+    LOSS_MAX,
+    PLAN,
+    Captured,
+    Site,
+    at_once,
+    meet,
+    network,
+    one_outcome,
+    real_nodes,
+)
 from tests.support.threads import in_thread
 from tests.support.waiting import COME_S, wait_for
+from tests.virtual.inline import InlineLab
 
-PLAN = 200
-STEP_S = 0.01
-LOSS_MAX = 0.4  # An untrained model has 0.7.
-PATIENCE_S = 10.0  # A member that is only short of CPU time must not count as absent.
+PATIENCE_S = 10.0
 GROUP_TIMEOUT_S = 5.0
 MISMATCH = "made no matching call"
 PLAN_EXCEEDED = "exceeded its plan"
-
-T = TypeVar("T")
-Captured = pytest.CaptureFixture[str]
-
-
-class Site:
-    """A member's machine. Unless a test says otherwise, it waits for the others without limit."""
-
-    swarm: p2pnode.Swarm
-
-    def __init__(self, directory: Path, inviter: Site | None = None) -> None:
-        self.directory = directory
-        self.name = directory.name
-        self._inviter = inviter
-
-    def join(self, steps: float = PLAN, model: nn.Module | None = None, **options: Any) -> None:
-        invitation = self._inviter.invite() if self._inviter else None
-        defaults = {"patience_s": None if steps == math.inf else math.inf, "timeout_s": COME_S}
-        self.swarm = p2pnode.join(
-            network() if model is None else model,
-            steps=steps,
-            invitation=invitation,
-            data_dir=self.directory,
-            config={**ALONE, "name": self.name},
-            **defaults | options,
-        )
-
-    def invite(self) -> str:
-        """This works while `join` waits, and from another process."""
-        answer: dict[str, str] = {}
-
-        def has_answered() -> bool:
-            with suppress(NotRunning, ControlError):
-                answer.update(ask(self.directory, {"do": "invite"}))
-            return bool(answer)
-
-        wait_for(has_answered, f"the node of {self.name}")
-        return answer["invitation"]
-
-    def train(self, steps: int, step_s: float = STEP_S) -> None:
-        model = self.swarm.model
-        optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        for _ in range(steps):
-            batch = torch.randint(len(INPUTS), (32,))
-            loss = cross_entropy(model(INPUTS[batch]), LABELS[batch])
-            loss.backward()  # type: ignore[no-untyped-call]
-            optimizer.step()
-            optimizer.zero_grad()
-            time.sleep(step_s)  # simulates the duration of a step
-            self.swarm.step(loss)
-
-    def finish(self, steps: int = PLAN, step_s: float = STEP_S) -> Outcome:
-        """Train until step `steps`, and close the swarm."""
-        self.train(steps - self.swarm.steps, step_s)
-        return self.swarm.close()
-
-    def outlast(self, other: Site) -> Outcome:
-        """Train slowly until `other` has left the run, and only then close the swarm."""
-
-        def has_left() -> bool:
-            self.train(1)
-            return other.swarm.outcome is not None
-
-        wait_for(has_left, f"the end of the run for {other.name}")
-        return self.swarm.close()
-
-    def wait_for_step(self, other: Site, steps: int) -> None:
-        def has_reached() -> bool:
-            members = self.swarm.status().progress
-            return any(each.name == other.name and each.steps >= steps for each in members)
-
-        wait_for(has_reached, f"step {steps} of {other.name}")
-
-    @property
-    def weights(self) -> Tensor:
-        return nn.utils.parameters_to_vector(self.swarm.model.parameters()).detach()
-
-    @property
-    def loss(self) -> float:
-        return float(cross_entropy(self.swarm.model(INPUTS).detach(), LABELS))
-
-
-@pytest.fixture
-def ann(tmp_path: Path) -> Iterator[Site]:
-    """The creator. After a failure, stopping the nodes releases the threads that still wait."""
-    yield Site(tmp_path / "ann")
-    for directory in filter(Path.is_dir, tmp_path.iterdir()):
-        with suppress(NotRunning, ControlError):
-            ask(directory, {"do": "stop"})
-
-
-@pytest.fixture
-def bob(ann: Site, tmp_path: Path) -> Site:
-    return Site(tmp_path / "bob", ann)
-
-
-@pytest.fixture
-def cat(ann: Site, tmp_path: Path) -> Site:
-    return Site(tmp_path / "cat", ann)
-
-
-def at_once(*scripts: Callable[[], T]) -> list[T]:
-    """Run each script in a thread of its own. The first error is raised at once."""
-    results = [in_thread(script) for script in scripts]
-
-    def are_done() -> bool:
-        return len([each.result() for each in results if each.done()]) == len(results)
-
-    wait_for(are_done, "the end of the scripts", timeout_s=2 * COME_S)
-    return [each.result() for each in results]
-
-
-def meet(plans: dict[Site, int], **options: Any) -> None:
-    options.setdefault("min_members", sum(map(bool, plans.values())))
-    at_once(*(partial(site.join, plan, **options) for site, plan in plans.items()))
-
-
-def one_outcome(*sites: Site) -> Outcome:
-    """Check that all have ended with the same model and the same record, and return that."""
-    first, *others = sites
-    outcome = first.swarm.outcome
-    assert outcome is not None
-    assert (outcome.reason, outcome.is_final) == (OutcomeReason.SHARED, True)
-    for other in others:
-        assert other.swarm.outcome == outcome
-        assert torch.equal(other.weights, first.weights)
-    return outcome
 
 
 def partial_members(outcome: Outcome) -> list[str]:
@@ -213,9 +89,9 @@ def test_members_evaluate_one_model_and_end_with_one_model(ann: Site, bob: Site)
 def test_unequal_members_end_with_one_model_and_its_record(
     ann: Site, bob: Site, cat: Site, tmp_path: Path, capsys: Captured
 ) -> None:
-    plans = {ann: 600, bob: 300, cat: 100}
+    plans = {ann: 300, bob: 200, cat: 100}
     meet(plans, run="trial")
-    capsys.readouterr()  # The invitation comes with a warning that it works only on this machine.
+    capsys.readouterr()
 
     def run_ahead() -> Outcome:
         while ann.swarm.steps < plans[ann]:
@@ -313,7 +189,7 @@ def test_a_trainer_of_the_other_kind_is_refused(
 # Disruptions
 
 
-def train_and_die(site: Site, members: int) -> None:
+def train_and_die(site: Site, members: int, die: Callable[[], None]) -> None:
     site.join(min_members=members)
     site.train(PLAN // 2)
 
@@ -323,15 +199,15 @@ def train_and_die(site: Site, members: int) -> None:
         return ledger is not None and ledger.own_steps > 0
 
     wait_for(has_published, "an update")
-    for process in (*psutil.Process().children(), psutil.Process()):
-        process.kill()
+    die()
 
 
+@real_nodes
 @pytest.mark.long
 def test_a_member_that_restarts_within_the_patience_resumes_its_plan(
     ann: Site, bob: Site, tmp_path: Path
 ) -> None:
-    with forked(train_and_die, bob, 2, output=tmp_path / "out") as [victim]:
+    with forked(train_and_die, bob, 2, kill_with_node, output=tmp_path / "out") as [victim]:
         ann.join(min_members=2)
         finishing = in_thread(ann.finish)
         victim.join(COME_S)
@@ -349,7 +225,7 @@ def test_a_member_that_restarts_within_the_patience_resumes_its_plan(
 
 @pytest.mark.long
 def test_a_crashed_member_costs_the_patience_and_is_named(
-    ann: Site, bob: Site, cat: Site, tmp_path: Path
+    ann: Site, bob: Site, cat: Site, lab: InlineLab
 ) -> None:
     def script(site: Site) -> float:
         site.join(min_members=2, patience_s=PATIENCE_S)
@@ -359,8 +235,8 @@ def test_a_crashed_member_costs_the_patience_and_is_named(
         site.finish()
         return time.monotonic() - before_crash
 
-    with forked(train_and_die, cat, 3, output=tmp_path / "out"):
-        durations_s = at_once(partial(script, ann), partial(script, bob))
+    crash = partial(train_and_die, cat, 3, partial(lab.crash, cat.directory))
+    *durations_s, _ = at_once(partial(script, ann), partial(script, bob), crash)
     assert min(durations_s) >= PATIENCE_S
     outcome = one_outcome(ann, bob)
     assert partial_members(outcome) == missing_members(outcome) == ["cat"]
@@ -655,6 +531,7 @@ def wait_in_a_job(site: Site, result: Path) -> None:
     finish_rank()
 
 
+@real_nodes
 @pytest.mark.long
 def test_a_job_waits_for_longer_than_the_timeout_of_its_process_group(
     ann: Site, bob: Site, tmp_path: Path
@@ -675,8 +552,6 @@ def test_a_job_waits_for_longer_than_the_timeout_of_its_process_group(
         ann.swarm.close()
 
     result = tmp_path / "weights.pt"
-    arguments = (bob, result)
-    with forked(wait_in_a_job, *arguments, output=tmp_path / "out", count=2) as job:
-        at_once(script, partial(end_well, job))
+    run_job(wait_in_a_job, bob, result, beside=script)
     assert not missing_members(one_outcome(ann))
     assert torch.equal(torch.load(result), ann.weights)

@@ -1,4 +1,4 @@
-"""A restart or a requeue costs a planned run time, and never its model. All nodes are real."""
+"""A restart or a requeue costs a planned run time, and never its model."""
 
 from __future__ import annotations
 
@@ -25,26 +25,26 @@ from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.status.holdup import GET_FINAL_MODEL, HoldupCause
 from tests.p2pnode.loop.test_opacus import make_steps, private_loop
-from tests.p2pnode.loop.test_planned import (
-    LOSS_MAX,
-    Captured,
-    Site,
-    ann,  # noqa: F401 - fixtures
-    at_once,
-    bob,  # noqa: F401
-    meet,
-    one_outcome,
-)
-from tests.p2pnode.loop.test_scripts import end_well
-from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network
 from tests.support.commands import command
 from tests.support.errors import raises
 from tests.support.processes import ROOT
-from tests.support.scripts import forked
+from tests.support.scripts import end_well, forked, invitation_of, kill_with_node
+from tests.support.sites import (
+    ALONE,
+    INPUTS,
+    LABELS,
+    LOSS_MAX,
+    Captured,
+    Site,
+    at_once,
+    meet,
+    network,
+    one_outcome,
+    real_nodes,
+)
 from tests.support.threads import in_thread
 from tests.support.waiting import COME_S, wait_for
 
-# ruff: noqa: F811
 pytestmark = pytest.mark.long
 
 PLAN = 100
@@ -190,6 +190,7 @@ def test_a_restart_that_does_not_fit_the_run_is_refused(ann: Site) -> None:
     assert ann.swarm.close().digest == digest
 
 
+@real_nodes
 def test_close_raises_if_the_node_has_died_and_saves_the_local_weights(ann: Site) -> None:
     ann.join(10)
     ann.train(10)
@@ -205,11 +206,10 @@ def test_close_raises_if_the_node_has_died_and_saves_the_local_weights(ann: Site
 
 
 @pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward hook")
-def test_a_replay_that_the_privacy_budget_cannot_cover_is_refused(tmp_path: Path) -> None:
+def test_a_replay_that_the_privacy_budget_cannot_cover_is_refused(ann: Site) -> None:
     def start(epsilon: float, **options: Any) -> tuple[Any, p2pnode.Swarm]:
         loop = private_loop()
-        config = ALONE | {"private": {"epsilon": epsilon}}
-        return loop, p2pnode.join(loop[1], steps=PLAN, data_dir=tmp_path, config=config, **options)
+        return loop, ann.join(PLAN, loop[1], config={"private": {"epsilon": epsilon}}, **options)
 
     loop, swarm = start(100)
     make_steps(loop, PLAN - 10, swarm.step)
@@ -243,8 +243,7 @@ def run_the_guides_script(directory: Path, invitation: str, dies: bool) -> None:
 
     def train_step(model: nn.Module, batch: Tensor) -> Tensor:
         if dies and scheduler.last_epoch > BEST_EPOCH:
-            for process in (*psutil.Process().children(), psutil.Process()):
-                process.kill()
+            kill_with_node()
         loss = nn.functional.cross_entropy(model(INPUTS[batch]), LABELS[batch])
         loss.backward()  # type: ignore[no-untyped-call]
         optimizer.step()
@@ -278,7 +277,7 @@ def test_the_guides_script_saves_the_same_files_after_a_kill_and_a_requeue(tmp_p
         return (torch.load(tmp_path / name / file) for file in ("best.pt", "final.pt"))
 
     with start("ann") as job:
-        invitation = Site(tmp_path / "ann/node").invite()
+        invitation = invitation_of(tmp_path / "ann/node", job)
         with start("bob", invitation, dies=True) as [victim]:
             victim.join(2 * COME_S)
             assert victim.exitcode == -signal.SIGKILL

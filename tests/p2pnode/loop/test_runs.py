@@ -1,10 +1,9 @@
-"""Many runs in one swarm, with real nodes on loopback."""
+"""Many runs in one swarm."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -24,13 +23,17 @@ from p2pnode.errors import ErrorCode, NotRunning
 from p2pnode.metadata.source import MetadataSource
 from p2pnode.monitoring.client import ask
 from tests.support.errors import raises
+from tests.support.sites import (
+    ALONE,
+    Site,
+    at_once,
+    real_nodes,
+    take_step,
+)
 from tests.support.threads import in_thread
-from tests.support.waiting import wait_for
+from tests.support.waiting import COME_S, wait_for
 
 pytestmark = pytest.mark.long
-
-LOOPBACK = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
-TIMEOUT_S = 200.0
 
 
 @dataclass
@@ -49,8 +52,8 @@ class Member:
             "study",
             invitation=self.invitation,
             data_dir=self.directory,
-            config=LOOPBACK | {"name": self.directory.name},
-            **{"steps": math.inf, "timeout_s": TIMEOUT_S} | options,
+            config=ALONE | {"name": self.directory.name},
+            **{"steps": math.inf, "timeout_s": COME_S} | options,
         )
         return self.swarm
 
@@ -61,21 +64,12 @@ class Member:
     def train(self, target: float, steps: int = 30) -> None:
         optimizer = torch.optim.SGD(self.swarm.model.parameters(), 0.1)
         for _ in range(steps):
-            loss = (self.swarm.model.weight - target).square().sum()
-            loss.backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            self.swarm.step(loss)
-
-
-def at_once(*scripts: Callable[[], Any]) -> list[Any]:
-    with ThreadPoolExecutor() as pool:
-        return [future.result() for future in [pool.submit(script) for script in scripts]]
+            take_step(self.swarm, optimizer, (self.swarm.model.weight - target).square().sum())
 
 
 @pytest.fixture
-def ann(tmp_path: Path) -> Iterator[Member]:
-    member = Member(tmp_path / "ann")
+def ann(ann: Site) -> Iterator[Member]:
+    member = Member(ann.directory)
     yield member
     member.swarm.close()
 
@@ -177,7 +171,7 @@ def test_preempted_pair_resumes_although_a_third_member_has_started_another_run(
 def test_layer_that_is_unfrozen_after_join_is_an_error(ann: Member) -> None:
     model = nn.Linear(1, 1)
     model.bias.requires_grad_(False)
-    ann.swarm = p2pnode.join(model, steps=30, data_dir=ann.directory, config=LOOPBACK)
+    ann.swarm = p2pnode.join(model, steps=30, data_dir=ann.directory, config=ALONE)
     model.bias.requires_grad_(True)
     with raises(ErrorCode.UNSUPPORTED_MODEL, "model"), ann.swarm:
         ann.train(1.0)
@@ -222,9 +216,10 @@ def test_members_meet_although_only_one_has_finished(ann: Member, bob: Member) -
     at_once(ann.swarm.suspend, bob.swarm.close)
     waiting = in_thread(lambda: bob.join(min_members=2))
     wait_for(lambda: is_choosing(bob.directory), "Bob's wait")
-    assert ann.join(min_members=2).run.id == waiting.result(TIMEOUT_S).run.id != old
+    assert ann.join(min_members=2).run.id == waiting.result(COME_S).run.id != old
 
 
+@real_nodes
 def test_member_that_crashed_at_its_first_link_does_not_wait_for_a_finished_run(
     ann: Member, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,7 +10,6 @@ import os
 import re
 import runpy
 import signal
-import time
 from contextlib import AbstractContextManager
 from functools import partial
 from importlib.util import find_spec
@@ -23,17 +22,28 @@ import torch
 from torch import nn
 
 import p2pnode
-from p2pnode.errors import ControlError, NotRunning
+from p2pnode.errors import NotRunning
 from p2pnode.monitoring.client import ask
 from p2pnode.status.holdup import HoldupCause
 from p2pnode.tasks.digits import digits
-from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support import emulated_cuda
-from tests.support.scripts import forked, run_interruptibly, run_script
-from tests.support.waiting import COME_S, wait_for
+from tests.support.scripts import (
+    end_well,
+    forked,
+    invitation_of,
+    run_interruptibly,
+    run_script,
+)
+from tests.support.sites import (
+    ALONE,
+    Site,
+    take_step,
+)
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 EXAMPLES = Path(__file__).parents[3] / "examples" / "loops"
+THIRD_PARTY = pytest.mark.third_party
 ENDLESS = {"TRAIN_EPOCHS": 10**5}
 # So that they learn from each other within seconds.
 OFTEN = {"P2PNODE_CYCLE_S": 0.05}
@@ -44,8 +54,16 @@ OFTEN = {"P2PNODE_CYCLE_S": 0.05}
     ("name", "other", "length", "package"),
     [
         ("custom_loop", "several_gpus", {"TRAIN_EPOCHS": 30}, "torch"),
-        ("lightning_module", "lightning_module", {"TRAIN_EPOCHS": 20}, "lightning"),
-        ("hf_trainer", "hf_trainer", {"TRAIN_STEPS": 600}, "transformers"),
+        pytest.param(
+            "lightning_module",
+            "lightning_module",
+            {"TRAIN_EPOCHS": 20},
+            "lightning",
+            marks=THIRD_PARTY,
+        ),
+        pytest.param(
+            "hf_trainer", "hf_trainer", {"TRAIN_STEPS": 600}, "transformers", marks=THIRD_PARTY
+        ),
     ],
 )
 def test_loops_that_each_know_half_of_the_classes_learn_all(
@@ -74,6 +92,7 @@ def run_on_emulated_gpu(path: Path, *arguments: str | Path) -> None:
     run_script(path, *arguments)
 
 
+@pytest.mark.quality
 def test_hardware_check_passes_on_a_gpu_beside_a_cpu(tmp_path: Path) -> None:
     if obstacle := emulated_cuda.obstacle():
         pytest.skip(obstacle)
@@ -149,34 +168,17 @@ def test_always_on_member_passes_progress_to_a_later_member_after_a_restart(tmp_
     day, night = (nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10)) for _ in range(2))
     optimizer = torch.optim.Adam(day.parameters(), 0.002)
     directory = tmp_path / "always-on"
-    config = {"mdns": False, "upnp": False}
-    settings = {"P2PNODE_MDNS": "false", "P2PNODE_UPNP": "false"}
+    always_on = Site(directory)
     example = EXAMPLES / "always_on.py"
     start = partial(forked, run_interruptibly, example, directory, output=tmp_path / "out")
-    with start(**settings) as script:
-        invitation = invitation_of(directory, script)
-        with p2pnode.join(
-            day,
-            steps=math.inf,
-            samples=len(labels),
-            invitation=invitation,
-            data_dir=tmp_path / "day",
-            config=config,
-        ) as swarm:
+    with start() as script:
+        with Site(tmp_path / "day", always_on).join(math.inf, day, samples=len(labels)) as swarm:
             for _ in range(300):
-                loss = nn.functional.cross_entropy(day(inputs), labels)
-                loss.backward()
-                optimizer.step()
-                optimizer.zero_grad()
-                swarm.step(loss)
+                take_step(swarm, optimizer, nn.functional.cross_entropy(day(inputs), labels))
         os.kill(script[0].pid, signal.SIGINT)
         end_well(script)
-    with start(**settings) as script:
-        invitation = invitation_of(directory, script)
-        with p2pnode.join(
-            night, steps=math.inf, invitation=invitation, data_dir=tmp_path / "night", config=config
-        ):
-            assert (night(inputs).argmax(1) == labels).float().mean() > 0.8
+    with start(), Site(tmp_path / "night", always_on).join(math.inf, night):
+        assert (night(inputs).argmax(1) == labels).float().mean() > 0.8
 
 
 def write_colors(directory: Path, *colors: str) -> Path:
@@ -193,6 +195,7 @@ def write_colors(directory: Path, *colors: str) -> Path:
     return directory
 
 
+@pytest.mark.third_party
 def test_image_classifier_learns_the_classes_of_both_members(tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")
     from PIL import Image
@@ -228,24 +231,6 @@ def test_image_classifier_learns_the_classes_of_both_members(tmp_path: Path) -> 
         outputs.append(model(pixels).logits)
         assert [model.config.id2label[int(index)] for index in outputs[-1].argmax(1)] == colors
     assert torch.equal(*outputs)
-
-
-def end_well(processes: list[BaseProcess]) -> None:
-    for process in processes:
-        process.join()
-        assert process.exitcode == 0, process
-
-
-def invitation_of(directory: Path, script: list[BaseProcess]) -> str:
-    """Return an invitation from the node in the directory, once the script has started it."""
-    end = time.monotonic() + COME_S
-    while True:
-        try:
-            return str(ask(directory, {"do": "invite"})["invitation"])
-        except (NotRunning, ControlError):
-            assert time.monotonic() < end, "no node came up"
-            assert script[0].is_alive()
-            time.sleep(0.2)
 
 
 def accuracy_at(directory: Path) -> float | None:

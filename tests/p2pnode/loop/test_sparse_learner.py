@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -26,10 +25,9 @@ from tests.support.sparse_loop import WEIGHTS, Loop, TableLoop
 
 
 @pytest.fixture
-def two(tmp_path: Path) -> Iterator[tuple[Loop, Loop]]:
+def two(tmp_path: Path, stack: ExitStack) -> tuple[Loop, Loop]:
     """Two loops, with targets 2 and 3."""
-    with ExitStack() as stack:
-        yield Loop(1, 2.0, tmp_path, stack).restore(), Loop(2, 3.0, tmp_path, stack).restore()
+    return Loop(1, 2.0, tmp_path, stack).restore(), Loop(2, 3.0, tmp_path, stack).restore()
 
 
 class Elements(TorchDispatchMode):
@@ -101,7 +99,7 @@ def test_a_loop_that_ends_with_a_broken_model_leaves_the_shared_model(
 
 
 def test_saves_and_resumes_the_shared_model_once_peers_contributed(
-    two: tuple[Loop, Loop], tmp_path: Path
+    two: tuple[Loop, Loop], tmp_path: Path, stack: ExitStack
 ) -> None:
     first, second = two
     peer_entries = EntryRange(second.log, 0, second.round().codes)
@@ -110,34 +108,33 @@ def test_saves_and_resumes_the_shared_model_once_peers_contributed(
     newest = first.trainer.session.merged_weights()
     assert newest is not None
     assert torch.equal(newest["weight"], first.shared)
-    with ExitStack() as stack:
-        again = Loop(1, 1.0, tmp_path, stack, initial=0.3).restore(local_entries, peer_entries)
-        assert torch.equal(again.model.weight, first.shared)
+    again = Loop(1, 1.0, tmp_path, stack, initial=0.3).restore(local_entries, peer_entries)
+    assert torch.equal(again.model.weight, first.shared)
 
 
-def test_a_run_keeps_its_initial_weights_whatever_a_later_start_brings(tmp_path: Path) -> None:
-    with ExitStack() as stack:
-        Loop(1, 1.0, tmp_path, stack).restore()
-        again = Loop(1, 1.0, tmp_path, stack, initial=0.25).restore()
-        assert not again.shared.any()
-        assert torch.equal(again.model.weight, again.shared)
+def test_a_run_keeps_its_initial_weights_whatever_a_later_start_brings(
+    tmp_path: Path, stack: ExitStack
+) -> None:
+    Loop(1, 1.0, tmp_path, stack).restore()
+    again = Loop(1, 1.0, tmp_path, stack, initial=0.25).restore()
+    assert not again.shared.any()
+    assert torch.equal(again.model.weight, again.shared)
 
 
 @pytest.mark.parametrize("is_joining", [True, False])
 def test_updates_replace_a_resumed_local_model_only_during_join(
-    is_joining: bool, two: tuple[Loop, Loop], tmp_path: Path
+    is_joining: bool, two: tuple[Loop, Loop], tmp_path: Path, stack: ExitStack
 ) -> None:
     first, second = two
     first.round(count=0)  # A starting node withholds its updates.
     first.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
-    with ExitStack() as stack:
-        again = Loop(1, 1.0, tmp_path, stack, saved=tmp_path / "checkpoint").restore(
-            begins=not is_joining
-        )
-        assert again.model.weight.all()
-        kept = 0.0 if is_joining else again.model.weight.detach().clone()
-        second.round(again)
-        torch.testing.assert_close(again.model.weight, second.shared + kept)
+    again = Loop(1, 1.0, tmp_path, stack, saved=tmp_path / "checkpoint").restore(
+        begins=not is_joining
+    )
+    assert again.model.weight.all()
+    kept = 0.0 if is_joining else again.model.weight.detach().clone()
+    second.round(again)
+    torch.testing.assert_close(again.model.weight, second.shared + kept)
 
 
 def test_infinite_loss_does_not_discard_a_round(two: tuple[Loop, Loop]) -> None:
@@ -151,22 +148,21 @@ def test_infinite_loss_does_not_discard_a_round(two: tuple[Loop, Loop]) -> None:
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.slow
 def test_updates_below_the_last_bit_of_a_half_precision_loop_add_up(
-    dtype: torch.dtype, tmp_path: Path
+    dtype: torch.dtype, tmp_path: Path, stack: ExitStack
 ) -> None:
     """The author trains in float32. The reader learns nothing, and must not undo any update."""
     last_bit = torch.finfo(dtype).eps
-    with ExitStack() as stack:
-        author = Loop(1, 1.0, tmp_path, stack, initial=1.0).restore()
-        reader = Loop(2, 1.0, tmp_path, stack, dtype, initial=1.0).restore()
-        assert author.ready.schema_digest == reader.ready.schema_digest
-        author.step = lambda: author.loop.step(1.0)  # type: ignore[method-assign]
-        reader.step = lambda: reader.loop.step(1.0)  # type: ignore[method-assign]
-        for _ in range(40):
-            author.model.weight.data[:, :4] += last_bit / 10
-            author.train_with(reader, rounds=1)
-        assert float(reader.shared[0, :4].min()) > 1 + 1.5 * last_bit
-        assert reader.model.weight.dtype == dtype
-        assert torch.allclose(reader.model.weight.float(), reader.shared, rtol=0, atol=last_bit)
+    author = Loop(1, 1.0, tmp_path, stack, initial=1.0).restore()
+    reader = Loop(2, 1.0, tmp_path, stack, dtype, initial=1.0).restore()
+    assert author.ready.schema_digest == reader.ready.schema_digest
+    author.step = lambda: author.loop.step(1.0)  # type: ignore[method-assign]
+    reader.step = lambda: reader.loop.step(1.0)  # type: ignore[method-assign]
+    for _ in range(40):
+        author.model.weight.data[:, :4] += last_bit / 10
+        author.train_with(reader, rounds=1)
+    assert float(reader.shared[0, :4].min()) > 1 + 1.5 * last_bit
+    assert reader.model.weight.dtype == dtype
+    assert torch.allclose(reader.model.weight.float(), reader.shared, rtol=0, atol=last_bit)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64], ids=str)
@@ -202,35 +198,35 @@ class Logarithm(torch.nn.Linear):
 
 @pytest.mark.parametrize(("shared", "is_severe"), [(2.1, False), (1.0, True), (-1.0, True)])
 def test_masked_or_undefined_outputs_do_not_hide_a_regression(
-    shared: float, is_severe: bool, tmp_path: Path
+    shared: float, is_severe: bool, tmp_path: Path, stack: ExitStack
 ) -> None:
     model = Logarithm(4, 1, bias=False)
     torch.nn.init.ones_(model.weight)
-    with ExitStack() as stack:
-        member = Loop(1, 1.0, tmp_path, stack, model=model).restore()
-        for _ in range(2):
-            model(torch.ones(3, 4))
-            member.loop.step(1.0)
-        ones = member.loop.end()["weight"]
-        regression = regression_of(member, {"weight": 2 * ones}, {"weight": shared * ones})
+    member = Loop(1, 1.0, tmp_path, stack, model=model).restore()
+    for _ in range(2):
+        model(torch.ones(3, 4))
+        member.loop.step(1.0)
+    ones = member.loop.end()["weight"]
+    regression = regression_of(member, {"weight": 2 * ones}, {"weight": shared * ones})
     assert (regression > SEVERE_REGRESSION) == is_severe
 
 
 @pytest.mark.slow
-def test_a_healthy_swarm_makes_no_forward_pass_beside_the_loop(tmp_path: Path) -> None:
+def test_a_healthy_swarm_makes_no_forward_pass_beside_the_loop(
+    tmp_path: Path, stack: ExitStack
+) -> None:
     calls = []
-    with ExitStack() as stack:
-        ours = TableLoop(1, tmp_path, stack).restore()
-        peer = TableLoop(2, tmp_path, stack).restore()
-        # A copy of the model would call this hook too.
-        ours.model.register_forward_hook(lambda *_: calls.append(None))
-        ours.train_with(peer, rounds=30)
-        assert len(calls) == ours.loop.steps > 0
+    ours = TableLoop(1, tmp_path, stack).restore()
+    peer = TableLoop(2, tmp_path, stack).restore()
+    # A copy of the model would call this hook too.
+    ours.model.register_forward_hook(lambda *_: calls.append(None))
+    ours.train_with(peer, rounds=30)
+    assert len(calls) == ours.loop.steps > 0
 
 
 @pytest.mark.parametrize("is_transposed", [False, True])
 def test_a_comparison_of_outputs_keeps_one_set_of_logits_at_a_time(
-    is_transposed: bool, tmp_path: Path
+    is_transposed: bool, tmp_path: Path, stack: ExitStack
 ) -> None:
     storages: list[weakref.ref[torch.UntypedStorage]] = []
     alive = []
@@ -243,22 +239,22 @@ def test_a_comparison_of_outputs_keeps_one_set_of_logits_at_a_time(
     model = torch.nn.Embedding(2, 2000)
     model.register_forward_hook(watch)
     tokens = torch.zeros(8, 500, dtype=torch.long)
-    with ExitStack() as stack:
-        member = Loop(1, 1.0, tmp_path, stack, model=model).restore()
-        for _ in range(2):
-            model(tokens)
-            member.loop.step(1.0)
-        weights = member.loop.end()["weight"]
-        with Elements() as computed:
-            regression = regression_of(member, {"weight": weights + 1}, {"weight": weights})
+    member = Loop(1, 1.0, tmp_path, stack, model=model).restore()
+    for _ in range(2):
+        model(tokens)
+        member.loop.step(1.0)
+    weights = member.loop.end()["weight"]
+    with Elements() as computed:
+        regression = regression_of(member, {"weight": weights + 1}, {"weight": weights})
     assert regression > SEVERE_REGRESSION
     assert alive == [1] * 5
     assert computed.count < 4 * tokens.numel() * 2000, "three passes, and no copy of their logits"
 
 
 @pytest.mark.slow
-def test_a_loop_that_learns_nothing_itself_still_applies_its_peers_updates(tmp_path: Path) -> None:
-    with ExitStack() as stack:
-        listener = TableLoop(1, tmp_path, stack, rate=lambda step: 0.0).restore()
-        listener.train_with(TableLoop(2, tmp_path, stack).restore(), rounds=20)
-        assert listener.shared_accuracy() > 0.5
+def test_a_loop_that_learns_nothing_itself_still_applies_its_peers_updates(
+    tmp_path: Path, stack: ExitStack
+) -> None:
+    listener = TableLoop(1, tmp_path, stack, rate=lambda step: 0.0).restore()
+    listener.train_with(TableLoop(2, tmp_path, stack).restore(), rounds=20)
+    assert listener.shared_accuracy() > 0.5

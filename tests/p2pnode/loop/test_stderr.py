@@ -33,10 +33,19 @@ from p2pnode.storage import history
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.store import Store
 from tests.p2pnode.loop.test_node_process import replace_node_program, spawn
-from tests.p2pnode.loop.test_swarm import ALONE, network, trained
 from tests.support.commands import command
 from tests.support.errors import raises
 from tests.support.processes import SOMEBODY, environment
+from tests.support.sites import (
+    ALONE,
+    INPUTS,
+    LABELS,
+    Captured,
+    Site,
+    network,
+    take_step,
+    train_until,
+)
 from tests.support.sparse_loop import disable_stride_limit
 from tests.support.waiting import wait_for
 
@@ -56,45 +65,32 @@ raise ValueError("a bug in the script")
 
 @pytest.mark.long
 def test_members_run_the_same_script_with_the_invitation_in_the_environment(
-    tmp_path: Path,
-    capsys: pytest.CaptureFixture[str],
-    caplog: pytest.LogCaptureFixture,
-    monkeypatch: pytest.MonkeyPatch,
+    ann: Site, capsys: Captured, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disable_stride_limit(monkeypatch)
     caplog.set_level(logging.DEBUG, "p2pnode")
 
-    def start(name: str) -> p2pnode.Swarm:
-        config = {**ALONE, "name": name}
-        return p2pnode.join(
-            network(),
-            "greenhouse",
-            steps=math.inf,
-            data_dir=tmp_path / name,
-            config=config,
-            continue_finished=True,
-        )
+    def start(site: Site) -> p2pnode.Swarm:
+        return site.join(math.inf, swarm="greenhouse", continue_finished=True)
 
     def have_met() -> bool:
-        for member in (alice, bob):
-            trained(member.model, member, 20)
-        return [peer.name for peer in alice.status().contributors] == ["bob"]
+        return [peer.name for peer in creator.status().contributors] == ["bob"]
 
-    with start("alice") as alice:
+    bob = Site(ann.directory.with_name("bob"))
+    with start(ann) as creator:
         [invitation] = re.findall(rf"export {JOIN_VARIABLE}=(\w+)", capsys.readouterr().err)
         monkeypatch.setenv(JOIN_VARIABLE, invitation)
-        with start("bob") as bob:
-            wait_for(have_met, "an update from bob")
-            alice.close()
+        with start(bob):
+            train_until((ann, bob), have_met, "an update from bob")
+            creator.close()
             stderr = capsys.readouterr().err
-            bob.close()
-    assert f"p2pnode: {alice.outcome}\n" in stderr
+    assert f"p2pnode: {creator.outcome}\n" in stderr
     assert not find_invitations(stderr + caplog.text)
 
     # The creator runs again in a shell that has the variable.
     capsys.readouterr()
-    with start("alice") as again:
-        assert again.steps == alice.steps
+    with start(ann) as again:
+        assert again.steps == creator.steps
     stderr = capsys.readouterr().err
     assert not find_invitations(stderr), "somebody has joined"
     assert "warning" not in stderr
@@ -135,7 +131,7 @@ def test_an_invitation_does_not_lead_a_script_into_a_swarm_of_another_name(
 
 @pytest.mark.realtime
 def test_a_notice_of_the_node_cannot_control_the_terminal(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     frame = encode_frame(["event", "Notice", Notice("one\x1btwo\nthree")])
     source = f"import os, sys; os.write(int(sys.argv[1]), {frame!r})"
@@ -171,7 +167,7 @@ def test_warns_once_if_only_peers_change_the_model(
     trained_steps: int,
     period: int,
     warnings: int,
-    capsys: pytest.CaptureFixture[str],
+    capsys: Captured,
 ) -> None:
     """The loop changes one weight every `period` steps, until it has taken `trained_steps`."""
     torch.manual_seed(0)
@@ -188,7 +184,7 @@ def test_warns_once_if_only_peers_change_the_model(
 
 @pytest.mark.parametrize("trained_steps", [0, 1])
 def test_warns_within_a_short_plan_unless_it_has_converged(
-    trained_steps: int, capsys: pytest.CaptureFixture[str]
+    trained_steps: int, capsys: Captured
 ) -> None:
     model = nn.Linear(3, 1)
     nn.init.zeros_(model.weight)
@@ -205,7 +201,7 @@ def test_warns_within_a_short_plan_unless_it_has_converged(
 
 @pytest.mark.long
 def test_reports_a_trained_copy_and_shows_every_metric_by_name(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: Captured
 ) -> None:
     model = network()
     directory = tmp_path / "node"
@@ -215,7 +211,10 @@ def test_reports_a_trained_copy_and_shows_every_metric_by_name(
             report.update({"val/dice": 0.8125, "accuracy": 93.1})
         with swarm.shared() as report:
             report.update({"auc": float("nan"), "f1": torch.tensor(0.5)})
-        trained(copy.deepcopy(model), swarm, UNCHANGED_STEPS_MAX + 1)
+        other = copy.deepcopy(model)
+        optimizer = torch.optim.SGD(other.parameters(), 0.05)
+        for _ in range(UNCHANGED_STEPS_MAX + 1):
+            take_step(swarm, optimizer, nn.functional.cross_entropy(other(INPUTS), LABELS))
 
         def is_in_history() -> bool:
             swarm.step()
@@ -239,7 +238,7 @@ def test_reports_a_trained_copy_and_shows_every_metric_by_name(
     assert stderr.count(MODEL_UNCHANGED) == 1
 
 
-def test_names_a_metric_that_it_cannot_show(capsys: pytest.CaptureFixture[str]) -> None:
+def test_names_a_metric_that_it_cannot_show(capsys: Captured) -> None:
     metrics = ReportedMetrics()
     for _ in range(2):
         metrics.update({"per_class": torch.ones(3), "f1": torch.ones(1, requires_grad=True)})

@@ -6,48 +6,33 @@ import asyncio
 import math
 import multiprocessing
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from torch import nn
-from torch.nn.functional import cross_entropy
 
 import p2pnode
 from p2pnode import Config
 from p2pnode.config.invitation import Invitation, encode
 from p2pnode.errors import ErrorCode, NotRunning
-from p2pnode.loop.swarm import Swarm
 from p2pnode.node.daemon import run_daemon
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.status.node import NodeState
 from p2pnode.storage.lock import Lock, lock_holder
 from tests.support.errors import raises
 from tests.support.processes import SOMEBODY
+from tests.support.sites import (
+    ALONE,
+    Captured,
+    Site,
+    network,
+    real_nodes,
+    weights_of,
+)
 from tests.support.waiting import COME_S
-
-ROOT = Path(__file__).parents[3]
-ALONE: dict[str, Any] = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
-INPUTS = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
-LABELS = INPUTS[:, :2].argmax(1)
-
-
-def network(classes: int = 2) -> nn.Module:
-    torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, classes))
-
-
-def trained(model: nn.Module, swarm: Swarm, steps: int) -> None:
-    """Train with a typical loop."""
-    optimizer = torch.optim.SGD(model.parameters(), 0.05)
-    for _ in range(steps):
-        loss = cross_entropy(model(INPUTS), LABELS)
-        loss.backward()  # type: ignore[no-untyped-call]
-        optimizer.step()
-        optimizer.zero_grad()
-        swarm.step(loss)
 
 
 async def in_a_notebook(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
@@ -55,59 +40,33 @@ async def in_a_notebook(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
     return work()
 
 
-@pytest.fixture(scope="module")
-def after_one_run(
-    tmp_path_factory: pytest.TempPathFactory,
-) -> Iterator[tuple[Path, dict[str, torch.Tensor]]]:
-    """The data directory of a loop that made 200 steps, and its model."""
-    directory = tmp_path_factory.mktemp("loop") / "node"
-    model = network()
-    with p2pnode.join(
-        model, "greenhouse", steps=math.inf, samples=200, data_dir=directory, config=ALONE
-    ) as swarm:
+@real_nodes
+@pytest.mark.long
+def test_continues_from_the_data_directory(ann: Site) -> None:
+    with ann.join(math.inf, swarm="greenhouse", samples=200) as swarm:
         assert swarm.invite().startswith("p2pnode1")
-        trained(model, swarm, 200)
+        ann.train(200, step_s=0)
         status = asyncio.run(in_a_notebook(swarm.status))
-        assert (status.swarm, status.samples, status.task) == (
-            "greenhouse",
-            200,
-            "custom-loop",
-        )
+        assert (status.swarm, status.samples, status.task) == ("greenhouse", 200, "custom-loop")
         began = time.process_time()
         for _ in range(10_000):
             swarm.step()
         assert time.process_time() - began < 1.0, "an idle step takes under 0.1 ms on a slow CPU"
-        assert multiprocessing.get_context("fork").Process(target=int).start() is None, (
-            "for example, a DataLoader worker"
-        )
-        assert swarm.status().swarm == "greenhouse", (
-            "the node is the loop's, whatever a forked process does"
-        )
-    return directory, {name: value.clone() for name, value in model.state_dict().items()}
-
-
-@pytest.mark.long
-def test_continues_from_the_data_directory(
-    after_one_run: tuple[Path, dict[str, torch.Tensor]],
-) -> None:
-    directory, before = after_one_run
-    model = network()
-    with p2pnode.join(
-        model, steps=math.inf, data_dir=directory, config=ALONE, continue_finished=True
-    ) as swarm:
+    before = ann.weights
+    with ann.join(math.inf, continue_finished=True) as swarm:
         assert swarm.steps == 10_200
         assert swarm.status().swarm == "greenhouse"
-        assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
+        assert torch.equal(ann.weights, before)
 
 
 @pytest.mark.long
-def test_another_model_starts_a_new_run_and_keeps_the_interrupted_run(tmp_path: Path) -> None:
-    first = p2pnode.join(network(), steps=math.inf, data_dir=tmp_path, config=ALONE)
-    trained(first.model, first, 20)
+def test_another_model_starts_a_new_run_and_keeps_the_interrupted_run(ann: Site) -> None:
+    first = ann.join(math.inf)
+    ann.train(20)
     first.suspend()
-    with p2pnode.join(network(3), steps=math.inf, data_dir=tmp_path, config=ALONE) as second:
+    with ann.join(math.inf, network(3)) as second:
         assert second.steps == 0
-    assert p2pnode.list_runs(data_dir=tmp_path) == [first.run, second.run]
+    assert p2pnode.list_runs(data_dir=ann.directory) == [first.run, second.run]
     assert not first.run.is_archived
 
 
@@ -166,49 +125,51 @@ async def test_only_join_starts_the_node_of_a_loop(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_join_refuses_a_directory_in_use(tmp_path: Path) -> None:
-    with Lock(tmp_path), raises(ErrorCode.DATA_DIR_IN_USE):
-        p2pnode.join(network(), steps=math.inf, data_dir=tmp_path, config=ALONE)
+def test_join_refuses_a_directory_in_use(ann: Site) -> None:
+    ann.directory.mkdir()
+    with Lock(ann.directory), raises(ErrorCode.DATA_DIR_IN_USE):
+        ann.join(math.inf)
 
 
+@real_nodes
 @pytest.mark.long
-def test_a_forked_child_cannot_use_or_close_the_node(tmp_path: Path) -> None:
+def test_a_forked_child_cannot_use_or_close_the_node(ann: Site) -> None:
     def use_in_child() -> None:
         for method in (swarm.step, swarm.status, swarm.invite):
-            with raises(ErrorCode.MISPLACED_CALL):
+            with raises(ErrorCode.MISPLACED_CALL, method.__name__):
                 method()
+        with raises(ErrorCode.MISPLACED_CALL, "shared"), swarm.shared():
+            pass
         swarm.suspend()
         swarm.close()
 
-    with p2pnode.join(network(), steps=math.inf, data_dir=tmp_path, config=ALONE) as swarm:
+    with ann.join(math.inf) as swarm:
         child = multiprocessing.get_context("fork").Process(target=use_in_child, daemon=True)
         child.start()
         child.join(COME_S)
         assert child.exitcode == 0
+        ann.train(10)
         assert swarm.status().state is NodeState.RUNNING
 
 
 @pytest.mark.long
 def test_close_keeps_a_model_that_was_trained_alone_and_ends_the_handle(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ann: Site, capsys: Captured
 ) -> None:
     model = network()
-    with p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE) as swarm:
-        trained(model, swarm, 50)
-        local = nn.utils.parameters_to_vector(model.parameters())
+    with ann.join(math.inf, model) as swarm:
+        ann.train(50)
+        local = weights_of(model)
         swarm.close()
-        assert lock_holder(tmp_path) is None
+        assert lock_holder(ann.directory) is None
         swarm.close()
     assert swarm.close().reason is p2pnode.OutcomeReason.ALONE
     assert capsys.readouterr().err.count(str(swarm.outcome)) == 1
-    assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), local)
+    assert torch.equal(weights_of(model), local)
     for method in (swarm.status, swarm.invite, swarm.__enter__):
         with pytest.raises(NotRunning):
             method()
     with pytest.warns(UserWarning, match="close"):
         swarm.step()
-    with (
-        p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE),
-        pytest.raises(NotRunning),
-    ):
+    with ann.join(math.inf, model), pytest.raises(NotRunning):
         swarm.status()  # The closed handle must not reach the new node.

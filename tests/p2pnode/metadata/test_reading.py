@@ -25,9 +25,11 @@ from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.members import EXPIRY_MAX
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.tasks.runner.session import TaskSession
-from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.core import identity
 from tests.support.errors import raises
+from tests.support.sites import (
+    ALONE,
+)
 from tests.support.waiting import wait_for
 
 CREATORS = {"words": ["the", "a", "thou"], "tokenizer": bytes(range(256)) * 200}
@@ -103,6 +105,7 @@ def test_a_newcomer_reads_the_creators_values_and_is_refused_with_others(
     assert start_task("newcomers_task", new.run.directory).data.task.metadata == CREATORS
 
 
+@pytest.mark.usefixtures("lab")
 @pytest.mark.long
 def test_a_second_run_has_its_own_values(tmp_path: Path) -> None:
     def join(name: str, default: dict[str, Any], **options: Any) -> p2pnode.Swarm:

@@ -15,8 +15,10 @@ from p2pnode import ErrorCode, SharedStatistics, SwarmStatistics
 from p2pnode.metadata.source import MetadataSource
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.protocols.records.statistics import NamedSum, Statistics
-from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.errors import raises
+from tests.support.sites import (
+    ALONE,
+)
 from tests.support.threads import in_thread
 from tests.support.waiting import wait_for
 
@@ -90,20 +92,17 @@ def test_all_members_get_the_totals_of_the_first_members(tmp_path: Path) -> None
     assert member("b", not_called, invitation=invitations[0]).metadata == shared.metadata
 
 
+@pytest.mark.usefixtures("lab")
 @pytest.mark.long
 def test_each_run_has_the_totals_of_its_own_data(tmp_path: Path) -> None:
-    invitation: Future[str] = Future()
-
-    def pass_on(answer: dict[str, Any]) -> None:
-        if not invitation.done():
-            invitation.set_result(answer["invitation"])
+    offers: list[dict[str, Any]] = []
 
     def script(name: str, ages: list[int], **options: Any) -> list[tuple[float, bytes]]:
         options |= {"data_dir": tmp_path / name, "config": {**ALONE, "name": name}}
         results = []
         for age in ages:
             shared = p2pnode.shared_statistics(
-                {"age": age}, count=10, members=2, on_invitation=pass_on, **options
+                {"age": age}, count=10, members=2, on_invitation=offers.append, **options
             )
             model = nn.Linear(2, 3)
             with p2pnode.join(
@@ -113,12 +112,14 @@ def test_each_run_has_the_totals_of_its_own_data(tmp_path: Path) -> None:
         return results
 
     creator = in_thread(lambda: script("a", [100, 200]))
-    guest = in_thread(lambda: script("b", [10, 20], invitation=invitation.result(TIMEOUT_S)))
+    wait_for(lambda: offers, "the invitation")
+    guest = in_thread(lambda: script("b", [10, 20], invitation=offers[0]["invitation"]))
     results = guest.result(2 * TIMEOUT_S)
     assert creator.result(TIMEOUT_S) == results
     assert [total for total, _ in results] == [110, 220]
 
 
+@pytest.mark.usefixtures("lab")
 @pytest.mark.realtime
 def test_a_creator_with_a_privacy_budget_adds_nothing(tmp_path: Path) -> None:
     config = {**ALONE, "private": {"epsilon": 8}}

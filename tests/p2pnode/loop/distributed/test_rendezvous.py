@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import multiprocessing
-import os
+import math
 import time
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
@@ -15,45 +12,28 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
 
 from p2pnode.errors import ErrorCode
-from p2pnode.loop.distributed import rendezvous
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import RANK_SYNC_INTERVAL
-from tests.p2pnode.loop.test_ending import Member, train_until
-from tests.p2pnode.loop.test_scripts import end_well, invitation_of
-from tests.p2pnode.loop.test_swarm import network
 from tests.support.errors import raises
-from tests.support.scripts import forked
+from tests.support.ranks import distribute, finish_rank, gathered, run_job, start_rank
+from tests.support.scripts import end_well, forked
+from tests.support.sites import (
+    Site,
+    network,
+    network_with_unused_parameter,
+    real_nodes,
+    train_until,
+)
 from tests.support.sparse_loop import disable_stride_limit
-from tests.support.waiting import COME_S
+from tests.support.threads import in_thread
 
 
-def start_rank() -> int:
-    rendezvous.PUBLISH_INTERVAL_S = 0.05
-    rendezvous.EVIDENCE_AFTER_S = 0.0  # Honest ranks must be safe however soon they are checked.
-    rendezvous.CHUNK_BYTES = 100
-    dist.init_process_group("gloo")
-    return dist.get_rank()
-
-
-def finish_rank() -> None:
-    dist.barrier()
-    os._exit(0)  # Without destroying a process group that the model still uses.
-
-
-def gathered(value: torch.Tensor) -> list[torch.Tensor]:
-    values = [torch.empty_like(value) for _ in range(dist.get_world_size())]
-    dist.all_gather(values, value)
-    return values
-
-
-def enter_shared_on_some_ranks(directory: Path) -> None:
+def enter_shared_on_some_ranks(member: Site) -> None:
     disable_stride_limit(pytest.MonkeyPatch())
     rank = start_rank()
-    member = Member(directory, model=nn.parallel.DistributedDataParallel(network()))
+    member.join(math.inf, nn.parallel.DistributedDataParallel(network()))
     for callers in ([0], [1], [0, 1]):
         is_shared = False
         while not is_shared:  # Until there is a recent merge.
@@ -79,23 +59,19 @@ def enter_shared_on_some_ranks(directory: Path) -> None:
     finish_rank()
 
 
+@real_nodes
 @pytest.mark.long
-def test_any_ranks_of_a_ddp_job_can_enter_shared(tmp_path: Path) -> None:
-    directory = tmp_path / "job"
-    with forked(enter_shared_on_some_ranks, directory, output=tmp_path / "out", count=2) as job:
-        peer = Member(tmp_path / "peer", invitation_of(directory, job), model=network())
-        try:
-            train_until((peer,), lambda: not all(rank.is_alive() for rank in job), "the job's end")
-        finally:
-            peer.swarm.close()
+def test_any_ranks_of_a_ddp_job_can_enter_shared(ann: Site, bob: Site, tmp_path: Path) -> None:
+    with forked(enter_shared_on_some_ranks, ann, output=tmp_path / "out", count=2) as job:
+        with bob.join(math.inf):
+            train_until([bob], lambda: not all(rank.is_alive() for rank in job), "the job's end")
         end_well(job)
 
 
-def break_the_rules(directory: Path) -> None:
+def break_the_rules(member: Site) -> None:
     rank = start_rank()
-    model = network()
-    fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
-    member = Member(directory, model=model)
+    model = distribute(network(), "fsdp")
+    member.join(math.inf, model)
     swarm = member.swarm
 
     for caller in (0, 1):  # The other rank trains on, and so can this one after the error.
@@ -103,8 +79,8 @@ def break_the_rules(directory: Path) -> None:
             with raises(ErrorCode.RANKS_OUT_OF_STEP, "shared"), swarm.shared():
                 pass
         member.train(RANK_SYNC_INTERVAL)
-    with swarm.shared():
-        member.loss()
+    with swarm.shared(), torch.no_grad():
+        member.batch_loss()
 
     if rank == 0:
         with raises(ErrorCode.RANKS_OUT_OF_STEP, "step"):
@@ -127,8 +103,7 @@ def break_the_rules(directory: Path) -> None:
 
 @pytest.mark.long
 def test_a_call_that_needs_all_ranks_fails_on_one(tmp_path: Path) -> None:
-    with forked(break_the_rules, tmp_path / "job", output=tmp_path / "out", count=2) as job:
-        end_well(job)
+    run_job(break_the_rules, Site(tmp_path / "job"))
 
 
 def join_on_rank_zero() -> None:
@@ -142,39 +117,36 @@ def join_on_rank_zero() -> None:
 
 
 @pytest.mark.long
-def test_join_on_one_rank_fails_after_the_timeout_of_the_job(tmp_path: Path) -> None:
-    with forked(join_on_rank_zero, output=tmp_path / "out", count=2) as job:
-        end_well(job)
+def test_join_on_one_rank_fails_after_the_timeout_of_the_job() -> None:
+    run_job(join_on_rank_zero)
 
 
 # One process
 
 
-@pytest.fixture(scope="module")
-def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
-    member = Member(tmp_path_factory.mktemp("rules") / "node")
-    yield member
-    member.swarm.close()
+@pytest.fixture
+def member(ann: Site) -> Site:
+    ann.join(math.inf, network_with_unused_parameter())
+    return ann
 
 
-def shift(member: Member) -> None:
+def shift(member: Site) -> None:
     with torch.no_grad():
-        member.model.get_parameter("unused").add_(1.0)
+        member.swarm.model.get_parameter("unused").add_(1.0)
 
 
 @pytest.mark.long
-def test_rejects_training_inside_shared_from_any_thread(member: Member) -> None:
-    with ThreadPoolExecutor() as pool:
-        with member.swarm.shared():
-            with raises(ErrorCode.MISPLACED_CALL, "step"):
-                member.swarm.step()
-            with raises(ErrorCode.MISPLACED_CALL, "step"):
-                pool.submit(member.swarm.step).result()
-        pool.submit(member.train).result()
+def test_rejects_training_inside_shared_from_any_thread(member: Site) -> None:
+    with member.swarm.shared():
+        with raises(ErrorCode.MISPLACED_CALL, "step"):
+            member.swarm.step()
+        with raises(ErrorCode.MISPLACED_CALL, "step"):
+            in_thread(member.swarm.step).result()
+    in_thread(lambda: member.train(10)).result()
 
 
 @pytest.mark.long
-def test_the_last_of_overlapping_shared_blocks_restores_the_local_weights(member: Member) -> None:
+def test_the_last_of_overlapping_shared_blocks_restores_the_local_weights(member: Site) -> None:
     local = member.weights
     with ExitStack() as first, ExitStack() as second:
         first.enter_context(member.swarm.shared())
@@ -186,24 +158,7 @@ def test_the_last_of_overlapping_shared_blocks_restores_the_local_weights(member
 
 
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_rejects_calls_in_a_forked_process(member: Member) -> None:
-    def work() -> None:
-        with raises(ErrorCode.MISPLACED_CALL, "step"):
-            member.swarm.step()
-        with raises(ErrorCode.MISPLACED_CALL, "shared"), member.swarm.shared():
-            pass
-
-    worker = multiprocessing.get_context("fork").Process(target=work)
-    worker.start()
-    worker.join(COME_S)
-    assert worker.exitcode == 0
-    member.train()
-
-
-@pytest.mark.long
-def test_close_inside_shared_starts_from_the_local_weights(tmp_path: Path) -> None:
-    member = Member(tmp_path / "node")
+def test_close_inside_shared_starts_from_the_local_weights(member: Site) -> None:
     local = member.weights
     with member.swarm.shared():
         shift(member)

@@ -18,10 +18,12 @@ from p2pnode.loop.host.model import LoopModel
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
-from tests.p2pnode.loop.test_scripts import end_well
-from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.errors import raises
-from tests.support.scripts import forked
+from tests.support.ranks import distribute, run_job
+from tests.support.sites import (
+    Captured,
+    Site,
+)
 from tests.support.waiting import wait_for
 
 SHARED = ["online.weight", "online.bias"]
@@ -74,17 +76,12 @@ def differences(first: State, second: State) -> set[str]:
 
 @pytest.mark.long
 def test_newcomer_gets_all_but_local_layers_and_keeps_everything_over_restarts(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ann: Site, bob: Site, capsys: Captured
 ) -> None:
     first = Shop(1, customers=7)
     second = Shop(2)
-    with p2pnode.join(
-        first, steps=math.inf, data_dir=tmp_path / "a", config=ALONE, share=SHARED
-    ) as creator:
-        arguments: dict[str, Any] = {"data_dir": tmp_path / "b", "config": ALONE, "share": SHARED}
-        with p2pnode.join(
-            second, steps=math.inf, invitation=creator.invite(), **arguments
-        ) as newcomer:
+    with ann.join(math.inf, first, share=SHARED) as creator:
+        with bob.join(math.inf, second, share=SHARED) as newcomer:
             assert differences(state(first), state(second)) == {"customers.weight"}
             assert torch.equal(second.customers.weight, Shop(2).customers.weight)
             assert "swarm's: 'projection';" in capsys.readouterr().err
@@ -94,7 +91,7 @@ def test_newcomer_gets_all_but_local_layers_and_keeps_everything_over_restarts(
         trained = state(second)
 
         restarted = Shop(3)
-        p2pnode.join(restarted, steps=math.inf, **arguments).suspend()
+        bob.join(math.inf, restarted, share=SHARED).suspend()
         assert differences(trained, state(restarted)) <= set(SHARED)
         assert "buffers" not in capsys.readouterr().err
 
@@ -102,7 +99,7 @@ def test_newcomer_gets_all_but_local_layers_and_keeps_everything_over_restarts(
         restarted.updates += 1
         restarted.target.weight.add_(1)
         restarted.customers.weight.data.add_(1)
-        with p2pnode.join(restarted, steps=math.inf, **arguments) as newcomer:
+        with bob.join(math.inf, restarted, share=SHARED) as newcomer:
             assert differences(trained, state(restarted)) <= set(SHARED)
             wait_for(lambda: newcomer.status().peers, "a link")
             newcomer.close()
@@ -142,42 +139,23 @@ def test_rejects_an_invalid_share(share: Any, tmp_path: Path) -> None:
         p2pnode.join(Shop(1), data_dir=tmp_path, share=share)
 
 
-def restart_in_a_job(kind: str, directory: Path) -> None:
-    from torch.distributed.device_mesh import init_device_mesh
-    from torch.distributed.fsdp import fully_shard
-
-    def wrapped(model: nn.Module) -> nn.Module:
-        if kind == "ddp":
-            return nn.parallel.DistributedDataParallel(model, broadcast_buffers=False)
-        fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
-        return model
-
-    model = wrapped(Shop(1))
-    with p2pnode.join(
-        model, steps=math.inf, data_dir=directory, config=ALONE, share=SHARED
-    ) as swarm:
+def restart_in_a_job(kind: str, site: Site) -> None:
+    model = distribute(Shop(1), kind, broadcast_buffers=False)
+    with site.join(math.inf, model, share=SHARED) as swarm:
         train(model, swarm)
-    restarted = wrapped(Shop(2))
-    p2pnode.join(
-        restarted,
-        steps=math.inf,
-        data_dir=directory,
-        config=ALONE,
-        share=SHARED,
-        continue_finished=True,
-    ).close()
+    restarted = distribute(Shop(2), kind, broadcast_buffers=False)
+    site.join(math.inf, restarted, share=SHARED, continue_finished=True).close()
     assert not differences(state(model), state(restarted))
 
 
-def in_a_job(kind: str, directory: Path) -> None:
+def in_a_job(kind: str, site: Site) -> None:
     """Run in a process group that is destroyed only after the models are released."""
     torch.distributed.init_process_group("gloo")
-    restart_in_a_job(kind, directory)
+    restart_in_a_job(kind, site)
     torch.distributed.destroy_process_group()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_all_ranks_are_restored(kind: str, tmp_path: Path) -> None:
-    with forked(in_a_job, kind, tmp_path / "node", output=tmp_path / "said", count=2) as processes:
-        end_well(processes)
+    run_job(in_a_job, kind, Site(tmp_path / "node"))
