@@ -91,7 +91,6 @@ def weights(directory: Path, name: str) -> bytes:
 
 @pytest.mark.smoke
 @pytest.mark.long
-@pytest.mark.timeout(900)
 @pytest.mark.skipif(not find_spec("lightgbm"), reason="needs the extra `train`")
 def test_members_that_train_evaluate_or_continue_end_with_one_model(tmp_path: Path) -> None:
     write_site(tmp_path, "ann", range(20, 55), rows=300)
@@ -128,8 +127,7 @@ def test_members_that_train_evaluate_or_continue_end_with_one_model(tmp_path: Pa
     assert printed_code(changed.stderr) is ErrorCode.CONFLICTING_SETTINGS
 
 
-@pytest.mark.long
-@pytest.mark.timeout(900)
+@pytest.mark.third_party
 @pytest.mark.skipif(not find_spec("lightgbm"), reason="needs the extra `train`")
 def test_interrupted_run_resumes_and_its_invitation_serves_the_next_run(tmp_path: Path) -> None:
     write_site(tmp_path, "ann", range(20, 55), rows=300)
@@ -163,8 +161,7 @@ def test_interrupted_run_resumes_and_its_invitation_serves_the_next_run(tmp_path
     assert weights(tmp_path, "ann") == weights(tmp_path, "bob"), "the joint model stays"
 
 
-@pytest.mark.long
-@pytest.mark.timeout(900)
+@pytest.mark.third_party
 @pytest.mark.skipif(not find_spec("lightgbm"), reason="needs the extra `train`")
 def test_shared_model_survives_an_interrupted_comparison(tmp_path: Path) -> None:
     write_site(tmp_path, "ann", range(20, 80), rows=300)
@@ -200,8 +197,7 @@ def test_unusable_flags_are_refused_before_anything_is_written(
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.long
-@pytest.mark.timeout(900)
+@pytest.mark.third_party
 @pytest.mark.skipif(not find_spec("lightgbm"), reason="needs the extra `train`")
 def test_sites_too_small_to_publish_scores_train_and_are_credited(tmp_path: Path) -> None:
     for name, first in (("ann", 0), ("bob", 1)):

@@ -188,7 +188,6 @@ def test_reads_numbers(text: str, expected: list[float], tmp_path: Path) -> None
 
 
 INVALID = ErrorCode.INVALID_TABLE
-CELL = ErrorCode.INVALID_TABLE
 POUNDS = changed(patients(seed=1), "weight", lambda cell: round(float(cell) * 2.2046, 1))
 GRAMS = changed(patients(seed=1), "weight", lambda cell: round(float(cell) * 1000))
 CODED = changed(patients(seed=1), "outcome", lambda cell: int(cell == "sick"))
@@ -211,10 +210,14 @@ MALFORMED: dict[str, tuple[Rows | str | bytes, ErrorCode, list[str]]] = {
         ErrorCode.INVALID_TABLE,
         ["'weight'", "'weight_kg'"],
     ),
-    "unit-in-cell.csv": (changed(patients(), "weight", "{} kg".format), CELL, ["line 2", " kg'"]),
-    "infinite.csv": (with_cell("weight", "1e999"), CELL, ["line 9"]),
-    "mixed-decimals.csv": (with_cell("weight", "80,5"), CELL, ["line 9", "decimal point"]),
-    "long-class.csv": (with_cell("outcome", "sick" * 30), CELL, ["line 9", "'outcome'"]),
+    "unit-in-cell.csv": (
+        changed(patients(), "weight", "{} kg".format),
+        INVALID,
+        ["line 2", " kg'"],
+    ),
+    "infinite.csv": (with_cell("weight", "1e999"), INVALID, ["line 9"]),
+    "mixed-decimals.csv": (with_cell("weight", "80,5"), INVALID, ["line 9", "decimal point"]),
+    "long-class.csv": (with_cell("outcome", "sick" * 30), INVALID, ["line 9", "'outcome'"]),
     "coded.csv": (CODED, ErrorCode.INVALID_TABLE, ["line 2", "'sick', 'well'"]),
     "pounds.csv": (POUNDS, ErrorCode.DIFFERENT_UNITS, ["'weight'"]),
     "grams.csv": (GRAMS, ErrorCode.DIFFERENT_UNITS, ["'weight'"]),
@@ -515,6 +518,7 @@ def end_locally(directory: Path, own: Rows, partner: Rows, *, is_shared_trained:
     return comparison
 
 
+@pytest.mark.third_party
 def test_a_blend_is_kept_when_the_same_weights_are_written_without_it(tmp_path: Path) -> None:
     rows = patients(400)
     end_locally(tmp_path, rows, rows[:99], is_shared_trained=False)
@@ -524,6 +528,7 @@ def test_a_blend_is_kept_when_the_same_weights_are_written_without_it(tmp_path: 
     assert (tmp_path / "previous/1/local.safetensors").read_bytes() == blend
 
 
+@pytest.mark.third_party
 @pytest.mark.parametrize("count", [200, 1000])
 def test_a_useless_shared_model_costs_little_and_is_not_praised(count: int, tmp_path: Path) -> None:
     rows = [row | {"year": str(2022 + index % 3)} for index, row in enumerate(patients(count))]
@@ -538,6 +543,7 @@ def test_a_useless_shared_model_costs_little_and_is_not_praised(count: int, tmp_
         p2pnode.predict_table(tmp_path, new)
 
 
+@pytest.mark.third_party
 def test_a_blend_keeps_what_only_the_partners_know(tmp_path: Path) -> None:
     young = [row for row in patients(1000) if int(row["age"]) < 50]
     old = [row for row in patients(1000, seed=1) if int(row["age"]) > 55]
@@ -548,6 +554,7 @@ def test_a_blend_keeps_what_only_the_partners_know(tmp_path: Path) -> None:
         assert p2pnode.predict_table(tmp_path, written(tmp_path, rows)).metrics["accuracy"] > 0.9
 
 
+@pytest.mark.third_party
 @pytest.mark.parametrize("count", [10, 60])
 def test_a_tiny_site_with_one_class_keeps_the_shared_model(count: int, tmp_path: Path) -> None:
     own = changed(patients(count), "outcome", lambda _: "sick")
