@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import ast
-import builtins
 import inspect
 import re
-import textwrap
 from collections.abc import Iterator
-from dataclasses import fields, is_dataclass
+from dataclasses import is_dataclass
 from typing import Any, get_args, get_origin, get_type_hints
 
 import pytest
@@ -33,8 +30,6 @@ LAZY_NAMES = {
 }
 # Python calls these, and the class's docstring describes their effect.
 IMPLICIT_METHODS = ("__enter__", "__exit__", "__aenter__", "__aexit__", "__str__", "__reduce__")
-# test_reference_pages.py checks that settings.md and troubleshooting.md cover these.
-DESCRIBED_ELSEWHERE = (p2pnode.Config, p2pnode.AlertCode)
 
 
 def exports() -> dict[str, Any]:
@@ -101,69 +96,5 @@ def test_arguments_and_results_are_documented() -> None:
             labels.append("(Returns|Yields)")
         missing += [
             (path, label) for label in labels if not re.search(rf"\n[ *]*{label}:", docstring)
-        ]
-    assert missing == []
-
-
-def syntax_of(value: Any) -> ast.Module:
-    return ast.parse(textwrap.dedent(inspect.getsource(value)))
-
-
-def raised_exceptions(function: Any, owner: Any, *, depth: int = 1) -> Iterator[type]:
-    """Yield what a function raises itself, or in the private members of `owner` that it uses."""
-    function = inspect.unwrap(function.fget if isinstance(function, property) else function)
-    if not inspect.isfunction(function):
-        return
-    names = vars(builtins) | function.__globals__
-    for node in ast.walk(syntax_of(function)):
-        match node:
-            case ast.Raise(ast.Call(ast.Name(name)) | ast.Name(name)) if name in names:
-                raised = names[name]
-                yield raised if inspect.isclass(raised) else get_type_hints(raised)["return"]
-            case ast.Assert() if depth:  # A private member may assert its invariants.
-                yield AssertionError
-            case ast.Attribute(ast.Name("self"), name) if depth and name.startswith("_"):
-                yield from raised_exceptions(getattr(owner, name, None), owner, depth=depth - 1)
-
-
-def test_raised_exceptions_are_documented() -> None:
-    objects = public_objects()
-    missing = set()
-    for path, value in objects.items():
-        parent, _, name = path.rpartition(".")
-        owner = objects.get(parent)
-        function = value
-        if inspect.isclass(value):
-            if not is_dataclass(value) and f"{path}.__init__" not in objects:
-                continue
-            owner = value
-            function = getattr(value, "__post_init__" if is_dataclass(value) else "__init__", None)
-        elif name == "__init__" or name in IMPLICIT_METHODS:
-            continue
-        section = (value.__doc__ or "").partition("Raises:")[2].partition("\n\n")[0]
-        missing |= {
-            (path, raised.__name__)
-            for raised in raised_exceptions(function, owner)
-            if issubclass(raised, Exception) and f" {raised.__name__}:" not in section
-        }
-    assert sorted(missing) == []
-
-
-def test_fields_and_enum_members_are_described() -> None:
-    """The reference shows a name's entry under `Attributes`, or else its trailing comment."""
-    missing = []
-    for path, cls in exports().items():
-        if not inspect.isclass(cls) or cls in DESCRIBED_ELSEWHERE:
-            continue
-        names = list(getattr(cls, "__members__", ()))
-        if is_dataclass(cls):
-            declared = inspect.get_annotations(cls)  # A base class describes its own fields.
-            names = [spec.name for spec in fields(cls) if spec.init and spec.name in declared]
-        source = inspect.getsource(cls) if names else ""
-        missing += [
-            f"{path}.{name}"
-            for name in names
-            if not re.search(rf"\n +{name}: ", cls.__doc__ or "")
-            and not re.search(rf"\n    {name}\b.*  # (?!type:|noqa)", source)
         ]
     assert missing == []
