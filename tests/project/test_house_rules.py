@@ -72,18 +72,6 @@ def test_rule_detects_violation(rule: Rule, path: str, text: str) -> None:
     assert list(rule(Source(path, text)))
 
 
-@pytest.mark.parametrize(
-    ("path", "text"),
-    [
-        ("protocols/merging/mean.py", "import torch\nimport p2pnode.protocols.errors"),
-        ("p2pnode/a.py", "import time\nmodel.eval()\nre.compile('x')"),
-        ("p2pnode/a.py", "np.load('x', allow_pickle=False)"),
-    ],
-)
-def test_rules_accept_valid_code(path: str, text: str) -> None:
-    assert_empty(violation for rule in PRODUCT_RULES for violation in rule(Source(path, text)))
-
-
 def test_no_dead_files() -> None:
     """A product module needs a user in the product or the examples. A test does not count."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]

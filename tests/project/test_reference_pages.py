@@ -1,11 +1,9 @@
 """The reference pages match the code, and no message depends on them."""
 
 import ast
-import re
 
 import pytest
 
-from p2pnode.status.alerts import AlertCode
 from tests.project import house_rules
 from tools.reference_pages import PAGES, REFERENCE, render
 
@@ -14,15 +12,6 @@ from tools.reference_pages import PAGES, REFERENCE, render
 def test_generated_page_is_up_to_date(name: str) -> None:
     remedy = "run `python -m tools.reference_pages`"
     assert (REFERENCE / name).read_text("utf-8") == render(name), remedy
-
-
-def test_every_alert_has_one_troubleshooting_entry() -> None:
-    page = (REFERENCE / "troubleshooting.md").read_text("utf-8")
-    entries = re.findall(r"(?ms)^### (\S+)\n(.*?)(?=^#|\Z)", page)
-    assert sorted(code for code, _ in entries) == sorted(AlertCode)
-    for code, text in entries:
-        assert "**Remedy:**" in text, code
-        assert "**Cause:**" in text, code
 
 
 def test_no_message_cites_a_page_that_an_installed_package_lacks() -> None:

@@ -194,7 +194,7 @@ def test_each_condition_raises_one_alert_that_the_doctor_reports(code: AlertCode
 def test_every_code_is_documented_with_its_severity() -> None:
     page = (ROOT / "docs/reference/troubleshooting.md").read_text("utf-8")
     documented = dict(re.findall(r"(?m)^### (\S+)\n\n(?:.+\n)+\n- \*\*Severity:\*\* (.+)", page))
-    assert documented.keys() == set(AlertCode)
+    assert sorted(re.findall(r"(?m)^### (\S+)$", page)) == sorted(AlertCode)
     for code, (fields, _) in TRIGGERS.items():
         assert status_with(**fields).alerts[0].severity in documented[code], code
 
