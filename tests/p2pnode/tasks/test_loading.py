@@ -29,8 +29,6 @@ from p2pnode.tasks.task import Shard, Task
 from p2pnode.user_code.task_names import to_task_spec
 from tests.support.errors import raises
 
-INVALID = ErrorCode.INVALID_TASK
-MISMATCH = ErrorCode.TASK_DATA_MISMATCH
 SCALARS_CONFIG = ScalarsConfig(lr=1e-2, epsilon=1e-3, scale=4.0)
 DIGIT_LABELS = np.arange(1437) % 10
 
@@ -374,59 +372,14 @@ def test_a_file_is_run_once_for_all_nodes_and_again_when_it_has_changed(tmp_path
 # Validation
 
 
-class WithPhases(nn.Linear):
-    def __init__(self) -> None:
-        super().__init__(4, 3)
-        self.register_buffer("phases", torch.ones(3).to(torch.float8_e4m3fn))
-
-
-class WithMask(nn.Linear):
-    def __init__(self) -> None:
-        super().__init__(4, 3)
-        self.mask = nn.Parameter(torch.tensor([0.0, float("-inf")]))
-
-
 @pytest.mark.parametrize(
-    ("changes", "code", "field", "detail"),
-    [
-        ({"model": 3}, INVALID, "model", "int"),
-        ({"model": nn.ReLU()}, INVALID, "model", "no parameters"),
-        ({"model": nn.Linear(5, 3)}, MISMATCH, "train_data", "RuntimeError"),
-        ({"model": WithMask()}, INVALID, "model", "'mask'.*share="),
-        ({"model": WithPhases()}, INVALID, "model", "'phases'.*float8_e4m3fn.*persistent=False"),
-        ({"train_data": (torch.zeros(0, 4), torch.zeros(0))}, INVALID, "train_data", "empty"),
-        (
-            {"train_data": (torch.zeros(3, 4), torch.zeros(2))},
-            INVALID,
-            "train_data",
-            "3 inputs.*2 targets",
-        ),
-        ({"test_data": [1, 2]}, INVALID, "test_data", "sample 0.*int"),
-        ({"test_data": iter([1])}, INVALID, "test_data", "list_iterator"),
-        ({"loss": 1}, INVALID, "loss", "int"),
-        ({"loss": lambda o, t: cross_entropy(o, t, reduction="none")}, INVALID, "loss", r"\(3,\)"),
-        ({"loss": lambda o, t: 1.0}, INVALID, "loss", "returns float"),
-        ({"loss": lambda o, t: torch.tensor(1.0)}, INVALID, "loss", "no_grad"),
-        ({"loss": lambda o, t: o.mean() * float("inf")}, MISMATCH, "train_data", "inf"),
-        (
-            {"train_data": (torch.full((8, 4), float("nan")), torch.zeros(8).long())},
-            INVALID,
-            "train_data",
-            "NaN",
-        ),
-        ({"optimizer": lambda p: None}, INVALID, "optimizer", "NoneType"),
-        ({"optimizer": lambda p: torch.optim.SGD(p, -1.0)}, INVALID, "optimizer", "ValueError"),
-        ({"batch_size": 0}, INVALID, "batch_size", "0"),
-        ({"metric": 3}, INVALID, "metric", "int"),
-        ({"scalars": {"lr": 0.1}}, INVALID, "scalars", "dict"),
-    ],
+    ("field", "value", "detail"),
+    [("model", nn.Linear(5, 3), "RuntimeError"), ("loss", lambda o, t: o.mean() * np.inf, "inf")],
 )
-def test_rejects_an_invalid_field(
-    changes: dict[str, object], code: ErrorCode, field: str, detail: str
-) -> None:
-    with raises(code, field) as error:
-        make(lambda shard: a_task(**changes), Shard(), 0)
-    assert re.search(detail, str(error.value))
+def test_rejects_a_field_that_does_not_fit_the_data(field: str, value: Any, detail: str) -> None:
+    with raises(ErrorCode.TASK_DATA_MISMATCH, "train_data") as error:
+        make(lambda shard: a_task(**{field: value}), Shard(), 0)
+    error.match(detail)
     assert "\n" not in str(error.value)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 import pytest
@@ -26,6 +25,18 @@ Y = torch.arange(12) % 3
 class Lines(IterableDataset[tuple[Tensor, Tensor]]):
     def __iter__(self) -> Any:
         return iter(zip(X, Y, strict=True))
+
+
+class WithPhases(nn.Linear):
+    def __init__(self) -> None:
+        super().__init__(4, 3)
+        self.register_buffer("phases", torch.ones(3).to(torch.float8_e4m3fn))
+
+
+class WithMask(nn.Linear):
+    def __init__(self) -> None:
+        super().__init__(4, 3)
+        self.mask = nn.Parameter(torch.tensor([0.0, float("-inf")]))
 
 
 class Weighted(nn.Module):
@@ -57,25 +68,6 @@ def test_rejects_data_that_does_not_fit_the_model_with_the_original_error(data: 
     assert "\n" not in str(error.value)
 
 
-@pytest.mark.parametrize(
-    ("data", "detail"),
-    [
-        ((X.numpy(), Y), "ndarray .* torch.as_tensor"),
-        ((list(X), list(Y)), "torch.stack"),
-        ([X, Y], r"a tuple \(inputs, targets\)"),
-        ((X.to_sparse(), Y), "sparse, .* dense tensors"),
-        (DataLoader(TensorDataset(X, Y)), "a DataLoader; .* its dataset"),
-        (Lines(), r"an IterableDataset, .* list\(dataset\)"),
-        ({"x": X, "y": Y}, "is dict, neither"),
-    ],
-)
-def test_suggests_a_conversion_for_an_unsupported_data_format(data: Any, detail: str) -> None:
-    with raises(ErrorCode.INVALID_TASK, "train_data") as error:
-        make(lambda shard: a_task(train_data=data), Shard(), 0)
-    assert re.search(detail, str(error.value))
-    assert "\n" not in str(error.value)
-
-
 def test_accuracy_skips_ignored_labels() -> None:
     """Some datasets mark ignored labels with a number above all classes, such as 255."""
     assert accuracy(torch.eye(3), torch.tensor([0, 255, -100])) == 1
@@ -90,20 +82,57 @@ def test_accuracy_reads_hugging_face_logits() -> None:
     )
 
 
+def scheduler(parameters: Any) -> Any:
+    return torch.optim.lr_scheduler.StepLR(torch.optim.SGD(parameters, 0.1), 5)
+
+
+def optimizers_and_schedulers(parameters: Any) -> Any:
+    schedule = scheduler(parameters)
+    return [schedule.optimizer], [schedule]
+
+
 @pytest.mark.parametrize(
-    ("changes", "detail"),
+    ("field", "value", "detail"),
     [
-        ({"model": nn.Linear}, r"Linear\(…\)"),
-        ({"model": nn.Linear(4, 3, device="meta")}, "'weight'.*meta"),
-        ({"model": torch.inference_mode()(lambda: nn.Linear(4, 3))()}, "torch.inference_mode"),
-        ({"loss": nn.CrossEntropyLoss}, r"CrossEntropyLoss\(…\)"),
-        ({"loss": Weighted()}, "'share'"),
+        ("train_data", (X.numpy(), Y), "ndarray .* torch.as_tensor"),
+        ("train_data", (list(X), list(Y)), "torch.stack"),
+        ("train_data", [X, Y], r"a tuple \(inputs, targets\)"),
+        ("train_data", (X.to_sparse(), Y), "sparse, .* dense tensors"),
+        ("train_data", DataLoader(TensorDataset(X, Y)), "a DataLoader; .* its dataset"),
+        ("train_data", Lines(), r"an IterableDataset, .* list\(dataset\)"),
+        ("train_data", {"x": X, "y": Y}, "is dict, neither"),
+        ("train_data", (X[:0], Y[:0]), "empty"),
+        ("train_data", (X[:3], Y[:2]), "3 inputs.*2 targets"),
+        ("train_data", (X * torch.nan, Y), "NaN"),
+        ("test_data", [1, 2], "sample 0.*int"),
+        ("test_data", iter([1]), "list_iterator"),
+        ("model", 3, "int"),
+        ("model", nn.ReLU(), "no parameters"),
+        ("model", WithMask(), "'mask'.*share="),
+        ("model", WithPhases(), "'phases'.*float8_e4m3fn.*persistent=False"),
+        ("model", nn.Linear, r"Linear\(…\)"),
+        ("model", nn.Linear(4, 3, device="meta"), "'weight'.*meta"),
+        ("model", torch.inference_mode()(lambda: nn.Linear(4, 3))(), "torch.inference_mode"),
+        ("loss", 1, "int"),
+        ("loss", lambda o, t: nn.functional.cross_entropy(o, t, reduction="none"), r"\(3,\)"),
+        ("loss", lambda o, t: 1.0, "returns float"),
+        ("loss", lambda o, t: torch.tensor(1.0), "no_grad"),
+        ("loss", nn.CrossEntropyLoss, r"CrossEntropyLoss\(…\)"),
+        ("loss", Weighted(), "'share'"),
+        ("optimizer", lambda p: None, "NoneType"),
+        ("optimizer", lambda p: torch.optim.SGD(p, -1.0), "ValueError"),
+        ("optimizer", lambda p: scheduler(p).optimizer, "schedule"),
+        ("optimizer", optimizers_and_schedulers, "schedulers"),
+        ("batch_size", 0, "0"),
+        ("metric", 3, "int"),
+        ("scalars", {"lr": 0.1}, "dict"),
     ],
 )
-def test_rejects_an_unusable_model_or_loss(changes: dict[str, Any], detail: str) -> None:
-    with raises(ErrorCode.INVALID_TASK, next(iter(changes))) as caught:
-        make(lambda shard: a_task(**changes), Shard(), 0)
-    assert re.search(detail, str(caught.value))
+def test_rejects_an_invalid_field(field: str, value: Any, detail: str) -> None:
+    with raises(ErrorCode.INVALID_TASK, field) as error:
+        make(lambda shard: a_task(**{field: value}), Shard(), 0)
+    error.match(detail)
+    assert "\n" not in str(error.value)
 
 
 def test_rejects_optimizer_and_scheduler_instances() -> None:
@@ -114,24 +143,6 @@ def test_rejects_optimizer_and_scheduler_instances() -> None:
     with raises(ErrorCode.INVALID_TASK, "schedule") as caught:
         make(lambda shard: a_task(schedule=torch.optim.lr_scheduler.StepLR(sgd, 5)), Shard(), 0)
     assert "scheduler" in str(caught.value)
-
-
-def test_rejects_an_optimizer_with_a_scheduler() -> None:
-    def scheduled(parameters: Any) -> Any:
-        return torch.optim.lr_scheduler.StepLR(torch.optim.SGD(parameters, 0.1), 5).optimizer
-
-    with raises(ErrorCode.INVALID_TASK, "optimizer"):
-        make(lambda shard: a_task(optimizer=scheduled), Shard(), 0)
-
-
-def test_rejects_a_scheduler_returned_with_its_optimizer() -> None:
-    def pair(parameters: Any) -> Any:
-        sgd = torch.optim.SGD(parameters, 0.1)
-        return [sgd], [torch.optim.lr_scheduler.StepLR(sgd, 5)]
-
-    with raises(ErrorCode.INVALID_TASK, "optimizer") as caught:
-        make(lambda shard: a_task(optimizer=pair), Shard(), 0)
-    assert "schedulers" in str(caught.value)
 
 
 def test_loss_with_parameters_may_be_part_of_the_model() -> None:

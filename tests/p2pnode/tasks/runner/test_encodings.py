@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
 
-from p2pnode.ipc.messages import (
-    TrainerSettings,
-)
 from p2pnode.protocols.encoding import AUTO, ENCODINGS, PLAIN, encoding_named, settled
 from p2pnode.protocols.encoding.tensors import state_of
-from p2pnode.tasks.runner.session import TaskSession
+from tests.p2pnode.tasks.runner.test_session import blob, make_session
 from tests.support.learners import merge_blobs
 
 
@@ -24,57 +22,27 @@ def test_auto_encoding_compresses_only_in_models_mode(mode: str, name: str) -> N
     assert settled(PLAIN, mode) == PLAIN
 
 
-def learner(
-    directory: Path, encoding: str, shard_index: int = 0, at: tuple[Path, int] | None = None
-) -> TaskSession:
-    directory.mkdir(exist_ok=True)
-    return TaskSession(
-        TrainerSettings(
-            "digits",
-            shard_index=shard_index,
-            shard_count=2,
-            init_seed=7,
-            merge="Mean",
-            encoding=encoding,
-        ),
-        directory,
-        last=at,
-    )
-
-
 @pytest.mark.parametrize("encoding", [name for name in ENCODINGS if name != PLAIN])
 def test_encoded_models_merge_without_changing_the_sender(tmp_path: Path, encoding: str) -> None:
-    first, second = (learner(tmp_path / str(index), encoding, index) for index in (0, 1))
-    plain = learner(tmp_path / "plain", PLAIN)
+    start = partial(make_session, shard_count=2, merge="Mean", encoding=encoding)
+    first, second = (start(tmp_path / str(index), shard_index=index) for index in (0, 1))
+    plain = start(tmp_path / "plain", encoding=PLAIN)
     assert (
         first.ready().schema_digest == second.ready().schema_digest != plain.ready().schema_digest
     )
     for node in (first, second, plain):
         trained = node.train(20)
-        blob = node.offered.directory / trained.digest.hex()
-        assert blob.stat().st_size == trained.size <= node.ready().size_max
+        path = node.offered.directory / trained.digest.hex()
+        assert path.stat().st_size == trained.size <= node.ready().size_max
     local_state = state_of(first.local.model)
     exact = state_of(plain.local.model)
     assert all(torch.equal(local_state[name], exact[name]) for name in exact), (
         "sending a model doesn't change it"
     )
 
-    sent = encoding_named(encoding).decode(
-        second.offered.schema,
-        (second.offered.directory / second.offered.tree.digest.hex()).read_bytes(),
-    )
+    sent = encoding_named(encoding).decode(second.offered.schema, blob(second)[1].read_bytes())
     expected = {name: (value + sent[name]) / 2 for name, value in local_state.items()}
-    merged = merge_blobs(
-        first,
-        1.0,
-        [
-            (
-                second.offered.tree.digest,
-                second.offered.directory / second.offered.tree.digest.hex(),
-                1.0,
-            )
-        ],
-    )
+    merged = merge_blobs(first, 1.0, [(*blob(second), 1.0)])
     assert merged.kept, merged
     assert merged.faults == ()
     assert all(
@@ -82,11 +50,7 @@ def test_encoded_models_merge_without_changing_the_sender(tmp_path: Path, encodi
         for name, value in state_of(first.local.model).items()
     )
 
-    again = learner(
-        tmp_path / "0",
-        encoding,
-        at=(first.offered.directory / first.offered.tree.digest.hex(), 20),
-    )
+    again = start(tmp_path / "0", at=(blob(first)[1], 20))
     assert again.offered.tree.digest == first.offered.tree.digest, (
         "a replacement process resumes from the bytes that peers know"
     )

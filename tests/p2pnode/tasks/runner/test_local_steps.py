@@ -43,18 +43,13 @@ def steps_of(given: Task) -> LocalSteps:
     return LocalSteps(given, samples, np.random.default_rng(1), threading.Event(), Heartbeat())
 
 
-def copy_state(model: nn.Module) -> list[Tensor]:
-    return [value.detach().clone() for value in model.parameters()]
+def copy_state(model: nn.Module) -> Tensor:
+    return nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
-def moved_by(model: nn.Module, before: list[Tensor]) -> float:
+def moved_by(model: nn.Module, before: Tensor) -> float:
     """Return the distance that the parameters have moved."""
-    return math.sqrt(
-        sum(
-            float(((now.detach() - then) ** 2).sum())
-            for now, then in zip(model.parameters(), before, strict=True)
-        )
-    )
+    return float(copy_state(model).dist(before))
 
 
 # --- gradient processing --------------------------------------------------------------------------
@@ -203,14 +198,8 @@ class Rows(Dataset[tuple[Tensor, int]]):
         return self.data[index], int(self.data[index, :3].argmax())
 
 
-class Truncated(Rows):
-    """Has no lambda, so that it can be sent to a worker."""
-
-    def __init__(self) -> None:
-        super().__init__(_is_150)
-
-
 def _is_150(index: int) -> bool:
+    """Unlike a lambda, this can be sent to a worker."""
     return index == 150
 
 
@@ -222,7 +211,7 @@ def let_workers_go(local: LocalSteps) -> None:
 @pytest.mark.realtime
 @pytest.mark.parametrize("workers", [0, 1])
 def test_unreadable_file_is_skipped_and_reported(workers: int) -> None:
-    local = steps_of(task(train_data=Truncated(), workers=workers))
+    local = steps_of(task(train_data=Rows(_is_150), workers=workers))
     assert math.isfinite(local.learn(10, 0))
     assert local.trouble.startswith("sample 150 isn't used: it can't be read: failed in ")
     assert "image file is truncated" in local.trouble
@@ -232,8 +221,8 @@ def test_unreadable_file_is_skipped_and_reported(workers: int) -> None:
 
 @pytest.mark.realtime
 def test_workers_change_nothing_but_speed() -> None:
-    alone = steps_of(task(train_data=Truncated()))
-    helped = steps_of(task(train_data=Truncated(), workers=1))
+    alone = steps_of(task(train_data=Rows(_is_150)))
+    helped = steps_of(task(train_data=Rows(_is_150), workers=1))
     for local in (alone, helped):
         local.learn(11, 0)  # an epoch has nine
     assert alone.feed.position() == helped.feed.position(), "what was only read ahead doesn't count"

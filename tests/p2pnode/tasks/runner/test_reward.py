@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -42,7 +41,7 @@ def changed(**fields: Any) -> Task:
     return make(lambda shard: replace(linear(shard), **fields), Shard(), 0)
 
 
-def learn(task: Task, count: int, directory: Path) -> StepsTaken:
+def learn(task: Task, count: int) -> StepsTaken:
     samples = Samples.of(task, "train_data", CPU)
     task.scalars = task.scalars or calibrate_task(task, samples)
     model = spsa_model(task, task.model, "task", bytes(32), bytes(32))
@@ -91,36 +90,31 @@ def test_reward_is_refused_in_gradient_modes() -> None:
 
 
 @pytest.mark.quality
-def test_the_unit_of_a_reward_changes_nothing(tmp_path: Path) -> None:
+def test_the_unit_of_a_reward_changes_nothing() -> None:
     tasks = [make(function, Shard(), 0) for function in (linear, times_1000, plus_50)]
-    assert len({learn(task, 1000, tmp_path).codes for task in tasks}) == 1
+    assert len({learn(task, 1000).codes for task in tasks}) == 1
     assert (
         evaluate_module(tasks[0], tasks[0].model, Samples.of(tasks[0], "test_data", CPU))[1] or 0
     ) > 0.2, "twice the chance level; six seeds gave 0.28 to 0.45"
 
 
-def test_a_model_of_zeros_learns(tmp_path: Path) -> None:
+def test_a_model_of_zeros_learns() -> None:
     model = torch.nn.Linear(64, 10)
     torch.nn.utils.vector_to_parameters(torch.zeros(650), model.parameters())
-    assert any(learn(changed(model=model), 20, tmp_path).codes)
+    assert any(learn(changed(model=model), 20).codes)
 
 
-def test_reports_a_reward_that_fails_later(tmp_path: Path) -> None:
+def test_reports_a_reward_that_fails_later() -> None:
     calls = iter(range(30))
-    made = learn(
-        changed(reward=lambda *batch: right(*batch) + 0 * next(calls), scalars=GIVEN), 100, tmp_path
-    )
+    made = learn(changed(reward=lambda *batch: right(*batch) + 0 * next(calls), scalars=GIVEN), 100)
     assert made.codes
     assert "StopIteration" in made.trouble
 
 
-def test_reports_a_reward_that_never_changes(tmp_path: Path) -> None:
-    assert (
-        "seldom changes"
-        in learn(changed(reward=lambda *_: 1, scalars=GIVEN), 100, tmp_path).trouble
-    )
+def test_reports_a_reward_that_never_changes() -> None:
+    assert "seldom changes" in learn(changed(reward=lambda *_: 1, scalars=GIVEN), 100).trouble
     with raises(ErrorCode.UNSUITABLE_MODE, "scalars"):
-        learn(changed(reward=lambda *_: 1), 1, tmp_path)
+        learn(changed(reward=lambda *_: 1), 1)
 
 
 @pytest.mark.quality

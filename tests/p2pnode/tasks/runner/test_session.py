@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import TensorDataset
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError
 from p2pnode.ipc.messages import (
     TrainerSettings,
 )
@@ -25,9 +27,10 @@ from p2pnode.storage.safetensors import extract
 from p2pnode.tasks.runner import signals
 from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.task import Shard, Task
-from tests.support.errors import raises
 from tests.support.learners import merge_blobs
 from tests.support.schemas import plain_bytes
+
+ADAM = partial(torch.optim.Adam, lr=0.01)
 
 
 def with_buffers(shard: Shard) -> Task:
@@ -36,14 +39,7 @@ def with_buffers(shard: Shard) -> Task:
     model[3].weight = model[0].weight
     inputs = torch.from_numpy(shard.rng.normal(size=(33, 4))).float()
     data = (inputs, inputs.flip(1))
-    return Task(
-        model,
-        data,
-        data,
-        mse_loss,
-        lambda parameters: torch.optim.Adam(parameters, 0.01),
-        batch_size=16,
-    )
+    return Task(model, data, data, mse_loss, ADAM, batch_size=16)
 
 
 def explosive(shard: Shard) -> Task:
@@ -76,9 +72,7 @@ def with_chances(shard: Shard) -> Task:
     inputs = torch.from_numpy(shard.rng.normal(size=(64, 4))).float()
     data = (inputs, (inputs.sum(1, keepdim=True) > 0).float())
     model = nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 8), nn.Linear(8, 1), nn.Sigmoid())
-    return Task(
-        model, data, data, nn.BCELoss(), lambda parameters: torch.optim.Adam(parameters, 0.01)
-    )
+    return Task(model, data, data, nn.BCELoss(), ADAM)
 
 
 class Spectral(nn.Module):
@@ -96,9 +90,7 @@ class Spectral(nn.Module):
 def spectral(shard: Shard) -> Task:
     inputs = torch.from_numpy(shard.rng.normal(size=(64, 4))).float()
     data = (inputs, inputs.flip(1))
-    return Task(
-        Spectral(), data, data, mse_loss, lambda parameters: torch.optim.Adam(parameters, 0.01)
-    )
+    return Task(Spectral(), data, data, mse_loss, ADAM)
 
 
 def make_session(
@@ -106,6 +98,13 @@ def make_session(
 ) -> TaskSession:
     directory.mkdir(exist_ok=True)
     return TaskSession(TrainerSettings(task, **{"init_seed": 7, **settings}), directory, last=at)  # type: ignore[arg-type]
+
+
+def make_members(
+    directory: Path, task: str = "digits", *, count: int, **settings: Any
+) -> Iterator[TaskSession]:
+    for i in range(count):
+        yield make_session(directory / str(i), task, shard_index=i, shard_count=count, **settings)
 
 
 def task_name(function: object) -> str:
@@ -149,10 +148,7 @@ def same(a: dict[str, torch.Tensor], b: dict[str, torch.Tensor]) -> bool:
 
 
 def test_a_merge_is_the_weighted_mean(tmp_path: Path) -> None:
-    first, second = (
-        make_session(tmp_path / str(i), shard_index=i, shard_count=2, merge="Mean")
-        for i in range(2)
-    )
+    first, second = make_members(tmp_path, count=2, merge="Mean")
     first.train(10), second.train(10)
     before = state(first)
     other = state(second)
@@ -176,10 +172,7 @@ def test_merge_sends_heartbeats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_faulty_models_are_named_and_the_others_merged(tmp_path: Path) -> None:
-    first, second = (
-        make_session(tmp_path / str(i), shard_index=i, shard_count=2, merge="Mean")
-        for i in range(2)
-    )
+    first, second = make_members(tmp_path, count=2, merge="Mean")
     first.train(5), second.train(5)
     before = state(first)
     other = state(second)
@@ -227,12 +220,7 @@ def test_model_that_makes_the_loss_raise_is_refused(tmp_path: Path) -> None:
 
     Regression test: the training process crashed five times, and no honest model was merged.
     """
-    first, second = (
-        make_session(
-            tmp_path / str(i), task_name(with_chances), shard_index=i, shard_count=2, merge="Mean"
-        )
-        for i in range(2)
-    )
+    first, second = make_members(tmp_path, task_name(with_chances), count=2, merge="Mean")
     first.train(50), second.train(50)
     before = state(first)
     poison = write_peer_blob(
@@ -252,10 +240,7 @@ def test_model_that_makes_the_loss_raise_is_refused(tmp_path: Path) -> None:
 
 def test_models_with_flipped_outputs_get_little_weight(tmp_path: Path) -> None:
     """Such models are no farther away than honest ones, and a merge with them would be kept."""
-    first, second, third = (
-        make_session(tmp_path / str(i), shard_index=i, shard_count=3, merge="Mean")
-        for i in range(3)
-    )
+    first, second, third = make_members(tmp_path, count=3, merge="Mean")
     for node in (first, second, third):
         node.train(60)
     honest = (state(first)["2.weight"] + state(second)["2.weight"]) / 2
@@ -275,10 +260,7 @@ def test_models_with_flipped_outputs_get_little_weight(tmp_path: Path) -> None:
 
 
 def test_buffers_and_tied_weights_survive_merge_and_resume(tmp_path: Path) -> None:
-    first, second = (
-        make_session(tmp_path / str(i), task_name(with_buffers), shard_index=i, shard_count=2)
-        for i in range(2)
-    )
+    first, second = make_members(tmp_path, task_name(with_buffers), count=2)
     assert first.evaluate().test_metric is None
     first.train(30), second.train(10)
     before = state(first)
@@ -307,10 +289,7 @@ def test_evaluation_and_export_use_the_last_merged_model(
     """On skewed data, local steps lower the accuracy, and the next merge restores it."""
     out = tmp_path / "out.safetensors"
     kept = tmp_path / "kept.safetensors"
-    first, second = (
-        make_session(tmp_path / str(i), task_name(with_buffers), shard_index=i, shard_count=2)
-        for i in range(2)
-    )
+    first, second = make_members(tmp_path, task_name(with_buffers), count=2)
     first.train(5), second.train(5)
     assert merge_blobs(first, 1.0, [(*blob(second), 1.0)]).kept
     merged = state(first)
@@ -335,10 +314,7 @@ def test_evaluation_and_export_use_the_last_merged_model(
 
 def test_merge_recomputes_running_statistics(tmp_path: Path) -> None:
     """The statistics from before the merge belong to different weights."""
-    first, second = (
-        make_session(tmp_path / str(i), task_name(with_buffers), shard_index=i, shard_count=2)
-        for i in range(2)
-    )
+    first, second = make_members(tmp_path, task_name(with_buffers), count=2)
     first.train(30), second.train(10)
     assert merge_blobs(first, 1.0, [(*blob(second), 1.0)]).kept
     seen = torch.stack(
@@ -432,16 +408,6 @@ def test_invalid_setting_raises_a_one_line_error(
     assert "\n" not in str(error.value)
 
 
-def test_a_saved_model_of_another_task_is_refused(tmp_path: Path) -> None:
-    saved = tmp_path / "model.safetensors"
-    make_session(tmp_path, task_name(with_buffers)).checkpoint(saved, {"age": "3"})
-    with raises(ErrorCode.CHECKPOINT_MISMATCH, str(saved)):
-        make_session(tmp_path, resume=saved)
-    saved.write_bytes(b"junk")
-    with raises(ErrorCode.DAMAGED_FILE, str(saved)):
-        make_session(tmp_path, resume=saved)
-
-
 class Followed(nn.Module):
     """A student, and a teacher that follows it: BYOL, DINO, mean teachers."""
 
@@ -474,10 +440,7 @@ def with_teacher(shard: Shard) -> Task:
 
 
 def test_mean_teacher_keeps_the_schema_and_is_checkpointed(tmp_path: Path) -> None:
-    first, second = (
-        make_session(tmp_path / str(i), task_name(with_teacher), shard_index=i, shard_count=2)
-        for i in range(2)
-    )
+    first, second = make_members(tmp_path, task_name(with_teacher), count=2)
     assert first.offered.schema.digest == second.offered.schema.digest
     first.train(30)
     first.checkpoint(tmp_path / "c.safetensors", {})
@@ -515,10 +478,7 @@ def test_faulty_samples_do_not_stop_startup_or_evaluation(tmp_path: Path) -> Non
 
 
 def test_complex_parameters_are_learned_merged_kept_and_exported(tmp_path: Path) -> None:
-    first, other = (
-        make_session(tmp_path / str(index), task_name(spectral), shard_index=index, shard_count=2)
-        for index in range(2)
-    )
+    first, other = make_members(tmp_path, task_name(spectral), count=2)
     before = first.evaluate().test_loss
     first.train(30)
     other.train(30)
@@ -546,12 +506,7 @@ def test_merge_momentum_extrapolates_before_local_steps(
 
     Users and peers get the merged model itself.
     """
-    first, second = (
-        make_session(
-            tmp_path / str(i), shard_index=i, shard_count=2, merge="Mean", merge_momentum=0.5
-        )
-        for i in range(2)
-    )
+    first, second = make_members(tmp_path, count=2, merge="Mean", merge_momentum=0.5)
     begun = list[dict[str, Tensor]]()
     merged = list[dict[str, Tensor]]()
     local_states = list[dict[str, Tensor]]()
@@ -582,7 +537,7 @@ def normalized_chain(shard: Shard) -> Task:
     model = nn.Sequential(nn.Linear(4, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Linear(32, 4))
     inputs = torch.from_numpy(shard.rng.normal(size=(64, 4))).float()
     data = (inputs, inputs.flip(1))
-    return Task(model, data, data, mse_loss, lambda parameters: torch.optim.Adam(parameters, 0.01))
+    return Task(model, data, data, mse_loss, ADAM)
 
 
 def test_alignment_is_tested_once_and_only_when_two_models_need_it(

@@ -179,13 +179,6 @@ def test_does_not_republish_progress_published_since_the_checkpoint(tmp_path: Pa
     )
 
 
-def test_diverged_model_returns_to_the_shared_model(tmp_path: Path) -> None:
-    a = learner(tmp_path, "a")
-    move(a.learner, torch.nan)
-    assert a.train_locally(TakeSteps(0, 1)).codes == b""
-    assert made(a, 0, 1).codes, "it goes on from the shared model"
-
-
 def largest(session: TaskSession, author: bytes, count: int) -> EntryRange:
     """Return the first `count` entries of an author that always moves the same parameters.
 

@@ -6,7 +6,7 @@ import dataclasses
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from copy import deepcopy
 from typing import Any
 
@@ -54,36 +54,20 @@ def wrong(outputs: Tensor, targets: Tensor) -> Tensor:
     return (outputs.argmax(1) != targets).float().mean()
 
 
-@contextmanager
-def being(model: nn.Module, bias: float) -> Iterator[None]:
-    """Make the model predict the same class, first or second, for every input."""
-    last = [*model.parameters()][-1]
-    before = last.detach().clone()
-    with torch.no_grad():
-        last.copy_(torch.tensor([-bias, bias]))
-    yield
-    with torch.no_grad():
-        last.copy_(before)
+def one_class(model: nn.Module, bias: float) -> Model:
+    """Return weights that predict the same class for every input."""
+    return deepcopy(model.state_dict()) | {"2.bias": torch.tensor([-bias, bias])}
 
 
-@contextmanager
-def reversing(model: nn.Module) -> Iterator[None]:
-    """Make the model predict the other class for every input."""
-    last_layer = [*model.parameters()][-2:]
-    for parameter in last_layer:
-        parameter.data.neg_()
-    yield
-    for parameter in last_layer:
-        parameter.data.neg_()
+def other_class(model: nn.Module) -> Model:
+    """Return weights that predict the other class for every input."""
+    weights = deepcopy(model.state_dict())
+    return weights | {name: -weights[name] for name in ("2.weight", "2.bias")}
 
 
-def compare(
-    task: Task, test: Samples, untrained: Model, change: AbstractContextManager[None]
-) -> list[Score]:
-    """Score the task's model, a shared model that differs by `change`, and `untrained`."""
+def compare(task: Task, test: Samples, untrained: Model, shared: Model) -> list[Score]:
+    """Score the task's model, `shared` and `untrained`."""
     own = deepcopy(task.model.state_dict())
-    with change:
-        shared = deepcopy(task.model.state_dict())
 
     @contextmanager
     def holding(weights: Model | None) -> Iterator[None]:
@@ -106,10 +90,10 @@ def trained(**changes: Any) -> tuple[Task, Samples]:
 SCORING_SCRIPT = """
 import sys
 from copy import deepcopy
-from tests.p2pnode.tasks.runner.test_validation import being, compare, trained
+from tests.p2pnode.tasks.runner.test_validation import one_class, compare, trained
 
 task, test = trained()
-assert compare(task, test, deepcopy(task.model.state_dict()), being(task.model, 5))[1].parts
+assert compare(task, test, deepcopy(task.model.state_dict()), one_class(task.model, 5))[1].parts
 assert "sympy" not in sys.modules
 """
 
@@ -128,7 +112,7 @@ def test_loss_modules_score_each_sample_like_the_function(loss: nn.Module) -> No
     for each in (loss, cross_entropy):
         torch.manual_seed(0)
         task, test = trained(loss=each)
-        found = compare(task, test, deepcopy(task.model.state_dict()), reversing(task.model))
+        found = compare(task, test, deepcopy(task.model.state_dict()), other_class(task.model))
         comparisons.append([part.loss for part in found[1].parts])
     assert comparisons[0] == pytest.approx(comparisons[1], rel=1e-5)
     assert np.std(comparisons[0]) > 1e-3
@@ -138,7 +122,7 @@ def test_loss_modules_score_each_sample_like_the_function(loss: nn.Module) -> No
 def test_custom_loss_is_called_as_in_evaluation(loss: Any) -> None:
     task, test = trained(loss=loss)
     untrained = deepcopy(task.model.state_dict())
-    found = compare(task, test, untrained, being(task.model, 50.0))
+    found = compare(task, test, untrained, one_class(task.model, 50.0))
     assert np.isfinite([score.loss for score in found]).all()
     inputs, targets = task.train_data  # type: ignore[misc]
     loss(task.model(inputs), targets).backward()
@@ -158,4 +142,4 @@ def test_wrong_classes_are_a_regression_with_any_metric(
         optimizer.zero_grad()
         cross_entropy(task.model(inputs), targets).backward()
         optimizer.step()
-    assert regression(*compare(task, test, untrained, reversing(task.model))) > 0.5
+    assert regression(*compare(task, test, untrained, other_class(task.model))) > 0.5

@@ -76,23 +76,16 @@ def test_entry_order_does_not_change_the_model(
 
 
 def test_incompatible_nodes_have_different_digests(tmp_path: Path) -> None:
-    plain = learner(tmp_path / "a").ready()
-    digests = [plain.schema_digest]
-    digests.append(
-        learner(tmp_path / "b", "tests.support.ledger_nodes:with_other_scalars")
-        .ready()
-        .schema_digest
-    )
-    digests.append(learner(tmp_path / "c", init_seed=8).ready().schema_digest)
-    digests.append(learner(tmp_path / "models", init_seed=7, mode="models").ready().schema_digest)
-    assert len(set(digests)) == 4
-    assert plain.code == "log"
-    assert (
-        learner(tmp_path / "e", shard_index=1, shard_count=2, author=AUTHORS[1][:32])
-        .ready()
-        .schema_digest
-        == digests[0]
-    )
+    plain = learner(tmp_path / "a")
+    peer = learner(tmp_path / "e", shard_index=1, shard_count=2, author=AUTHORS[1][:32])
+    others = [
+        learner(tmp_path / "b", "tests.support.ledger_nodes:with_other_scalars"),
+        learner(tmp_path / "c", init_seed=8),
+        learner(tmp_path / "models", init_seed=7, mode="models"),
+    ]
+    assert len({node.ready().schema_digest for node in (plain, *others)}) == 4
+    assert peer.ready().schema_digest == plain.ready().schema_digest
+    assert plain.ready().code == "log"
 
 
 def test_task_without_a_config_is_refused(tmp_path: Path) -> None:
@@ -200,29 +193,20 @@ def test_sum_is_not_saved_under_a_wrong_vector(tmp_path: Path) -> None:
         full(tmp_path).answer(SaveSum(VECTOR))
 
 
-def test_damaged_local_ledger_checkpoint_is_reported(tmp_path: Path) -> None:
-    _, made = saved(tmp_path)
-    path = ledger_checkpoint_path(tmp_path, made.digest)
-    data = bytearray(path.read_bytes())
-    data[-200] ^= 1  # one number of the sum
-    path.write_bytes(data)
-    with raises(ErrorCode.DAMAGED_FILE, str(path)):
-        learner(tmp_path).answer(RestoreSum(made.digest, ()))
-    path.unlink()
-    with raises(ErrorCode.DAMAGED_FILE, str(path)):
-        learner(tmp_path).answer(RestoreSum(made.digest, ()))
-
-
-def test_a_flipped_bit_in_a_checkpoint_is_noticed(tmp_path: Path) -> None:
+def test_damaged_or_missing_ledger_checkpoint_is_reported(tmp_path: Path) -> None:
     node, made = saved(tmp_path)
     path = ledger_checkpoint_path(tmp_path, made.digest)
     good = path.read_bytes()
-    for bit in random.Random(3).choices(range(8 * len(good)), k=FLIPS):
+    in_the_sum = 8 * (len(good) - 200)
+    for bit in (in_the_sum, *random.Random(3).choices(range(8 * len(good)), k=FLIPS)):
         data = bytearray(good)
         data[bit // 8] ^= 1 << bit % 8
         path.write_bytes(data)
         with raises(ErrorCode.DAMAGED_FILE, str(path)):
             node.answer(RestoreSum(made.digest, ()))
+    path.unlink()
+    with raises(ErrorCode.DAMAGED_FILE, str(path)):
+        learner(tmp_path).answer(RestoreSum(made.digest, ()))
 
 
 @pytest.mark.quality
