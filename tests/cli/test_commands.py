@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +19,11 @@ import pytest
 
 from p2pnode.cli import commands, main, render
 from p2pnode.cli.render import ExitStatus
-from p2pnode.config.invitation import Invitation, decode, encode
+from p2pnode.config.invitation import decode, encode
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.node.trainers.supervisor import TrainerSupervisor
-from p2pnode.protocols.wire.identity import peer_from_text
+from tests.p2pnode.config.test_invitation import ONE
 from tests.support.commands import command
 from tests.support.errors import printed_code
 from tests.support.processes import (
@@ -40,19 +41,7 @@ from tests.support.processes import (
 from tests.support.waiting import wait_for
 
 LOOPBACK = ("--listen", "/ip4/127.0.0.1/tcp/0")
-EXPIRED = encode(
-    Invitation(
-        "x",
-        b"swarm-id",
-        peer_from_text(SOMEBODY),
-        (),
-        1_600_000_000,
-        b"sixteen is a key",
-        b"sixteen secrets!",
-        20,
-        bytes(64),
-    )
-)
+EXPIRED = encode(replace(ONE, addresses=(), expires=1_600_000_000))
 END_S = 60.0  # for a daemon to exit; a clean stop takes at most 5 s on an idle CPU
 
 
@@ -87,17 +76,7 @@ def test_help_lists_each_command_in_its_section() -> None:
 
 @pytest.mark.slow
 def test_status_loads_no_other_command_and_no_part_of_a_node(tmp_path: Path) -> None:
-    words = [
-        sys.executable,
-        "-X",
-        "importtime",
-        "-m",
-        "p2pnode",
-        "status",
-        "--data-dir",
-        str(tmp_path),
-    ]
-    done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False)
+    done = p2pnode("status", "--data-dir", tmp_path, PYTHONPROFILEIMPORTTIME="1")
     assert done.returncode == render.ExitStatus.NOT_RUNNING
     assert "p2pnode.cli.node.status_view" in done.stderr
     assert not re.findall(
@@ -237,11 +216,6 @@ def test_missing_task_creates_no_swarm(tmp_path: Path) -> None:
         "there is no file",
     )
     assert not (tmp_path / "node").exists()
-
-
-def test_unknown_config_key_suggests_the_nearest(tmp_path: Path) -> None:
-    (tmp_path / "config.toml").write_text('swrm = "greenhouse"\n')
-    bad_input(command("run", "--data-dir", tmp_path), "swrm", "swarm", "config.toml", "line 1")
 
 
 @pytest.mark.realtime

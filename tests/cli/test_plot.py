@@ -24,33 +24,17 @@ def learned(directory: Path, name: str, start: float = 0.0) -> None:
     """Write the history of a node that was started twice, so its byte counters were reset."""
     directory.mkdir(exist_ok=True)
     for life in range(2):
-        append(
-            directory,
-            [
-                {
-                    "time": start + 600 * life,
-                    "event": "start",
-                    "name": name,
-                    "steps": 500 * life,
-                    "bytes_sent": 0,
-                }
-            ],
-        )
-        append(
-            directory,
-            (
-                {
-                    "time": start + 600 * life + 60 * number,
-                    "event": "test",
-                    "name": name,
-                    "steps": 500 * life + 100 * number,
-                    "metrics": {"accuracy": 0.4 * life + 0.1 * number},
-                    "test_loss": 1.0,
-                    "bytes_sent": 1e6 * number,
-                }
-                for number in range(1, 5)
-            ),
-        )
+        for number in range(5):
+            row = {
+                "time": start + 600 * life + 60 * number,
+                "event": "test" if number else "start",
+                "name": name,
+                "steps": 500 * life + 100 * number,
+                "bytes_sent": 1e6 * number,
+            }
+            if number:
+                row |= {"metrics": {"accuracy": 0.4 * life + 0.1 * number}, "test_loss": 1.0}
+            append(directory, [row])
 
 
 @pytest.fixture

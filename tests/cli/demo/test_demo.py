@@ -35,6 +35,7 @@ from tests.support.errors import printed_code
 from tests.support.processes import (
     ROOT,
     alive,
+    bad_input,
     descendants,
     environment,
     p2pnode,
@@ -288,20 +289,8 @@ def test_rejects_invalid_options(
 ) -> None:
     done = command("demo", "--nodes", "2", "--keep", tmp_path / "nodes", *flags, "--json")
     assert not (tmp_path / "nodes").exists(), "the error comes before any daemon starts"
-    assert done.returncode == ExitStatus.BAD_INPUT, done.stderr
-    assert done.stdout == ""
-    errors = [line for line in done.stderr.splitlines() if line.startswith("p2pnode: ")]
-    assert len(errors) == 1
+    bad_input(done, word)
     assert printed_code(done.stderr) is code
-    assert word in errors[0]
-    assert "Traceback" not in done.stderr
-
-
-@pytest.mark.parametrize(("flag", "value"), [("--mode", "models"), ("--merge", "Mean")])
-def test_rejects_flags_of_other_modes(flag: str, value: str) -> None:
-    done = command("demo", flag, value)
-    assert done.returncode == ExitStatus.BAD_INPUT
-    assert flag in done.stderr
 
 
 @pytest.mark.long

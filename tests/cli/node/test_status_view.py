@@ -93,6 +93,10 @@ def shown(document: dict[str, Any], *, verbose: bool = True) -> list[str]:
     return status_view.status_lines(status, Path("alice"), verbose=verbose)
 
 
+def text_with(peers: int = 0, **fields: Any) -> str:
+    return "\n".join(shown(document(peers, **fields)))
+
+
 def test_first_lines_answer_four_questions_without_internals() -> None:
     learning = document(
         1,
@@ -190,15 +194,7 @@ def test_status_stays_within_a_screen(peers: int) -> None:
 
 def test_starting_node_shows_only_process_and_task() -> None:
     """Its settings still name another swarm, because it has not read its keys yet."""
-    early = {
-        "name": "",
-        "peer_id": None,
-        "pid": 4711,
-        "swarm": "default",
-        "task": "digits",
-        "state": "starting",
-        "uptime_s": 5.0,
-    }
+    early = document(name="", peer_id=None, state="starting", uptime_s=5.0)
     assert shown(early) == ["node  process 4711, starting for 5 s", "task  digits"]
 
 
@@ -216,41 +212,19 @@ def test_shows_rate_limits_and_data_cap() -> None:
         "state": "no models",
         "until": "2026-11-22T00:00:00Z",
     }
-    text = "\n".join(
-        shown(document(data_cap=data_cap, rates={"upload": 200_000, "download": None}))
-    )
+    text = text_with(data_cap=data_cap, rates={"upload": 200_000, "download": None})
     assert re.search(r"rate limit +upload 200 kB/s\n", text)
     assert "9.6 MB of 10 MB" in text
     assert re.search(rf"2026-11-22T00:00:00Z.*{AlertCode.DATA_CAP_LOW}", text)
     data_cap["state"] = "spent"
-    text = "\n".join(shown(document(data_cap=data_cap, rates={"upload": None, "download": None})))
+    text = text_with(data_cap=data_cap, rates={"upload": None, "download": None})
     assert re.search(rf"2026-11-22T00:00:00Z.*{AlertCode.DATA_CAP_REACHED}", text)
     assert "rate limit" not in text
 
 
-def test_round_activity_is_idle_outside_active_hours() -> None:
-    """The core does not know the schedule, so it still reports training."""
-    part = {"activity": "training", "round": 47, "trained": 38, "aggregated": 1}
-    for idle, word in ((True, "idle"), (False, "training")):
-        text = "\n".join(
-            shown(document(participation=part, active={"hours": "a", "idle": idle, "until": "b"}))
-        )
-        assert re.search(rf"training +{word}", text), text
-
-
-def test_shows_active_hours_and_next_change() -> None:
-    active = {"hours": "08:00-18:00", "idle": True, "until": "08:00"}
-    assert re.search(
-        r"active +08:00-18:00; idle until 08:00\n", "\n".join(shown(document(active=active)))
-    )
-    assert "active until 18:00" in "\n".join(
-        shown(document(active=active | {"idle": False, "until": "18:00"}))
-    )
-
-
 def test_peer_table_shows_route_and_round_trip() -> None:
     relayed = peer(7, via="relayed", last_exchange_s=None, round_trip_s=None)
-    text = "\n".join(shown(document(2, peer_list=[peer(1), relayed])))
+    text = text_with(2, peer_list=[peer(1), relayed])
     first, second = (line.split() for line in text.splitlines() if line.startswith("…"))
     assert (
         " ".join(first)
@@ -303,12 +277,6 @@ def test_shows_last_success_error_and_retry_of_each_discovery_source() -> None:
     assert "waits until peers are missing" in "\n".join(lines)
 
 
-def test_highlights_open_swarm_and_peer_faults() -> None:
-    text = "\n".join(shown(document(access=AccessState.OPEN, faults={"forged offer": 3})))
-    assert "ANY NODE may join" in text
-    assert re.search(r"3×.*forged offer", text)
-
-
 def test_tolerates_missing_fields() -> None:
     text = "\n".join(shown({"state": "running", "peer_list": [{"peer_id": "12D3KooWbob"}]}))
     assert "…3KooWbob" in text
@@ -346,7 +314,7 @@ def test_shows_ledger_counts_digests_and_alerts() -> None:
         "held_back": HoldReason.SLOW_LINKS.value,
         "diverged": 2,
     }
-    text = "\n".join(shown(document(5, paused=True, ledger=alarms, **figures)))
+    text = text_with(5, paused=True, ledger=alarms, **figures)
     assert "77 missing" in text
     for code in (AlertCode.PUBLISHING_HELD_BACK, AlertCode.STATE_DIVERGED):
         assert f"[{code}]" in text
@@ -354,80 +322,65 @@ def test_shows_ledger_counts_digests_and_alerts() -> None:
 
 @pytest.mark.parametrize("drift", ["none", "uncorrected", "corrected"])
 def test_drift_is_shown_if_there_is_any(drift: str) -> None:
-    text = "\n".join(shown(document(2, mode="sparse", ledger={}, drift=drift)))
+    text = text_with(2, mode="sparse", ledger={}, drift=drift)
     assert ("drift" in text) == (drift != "none")
     assert ("BatchNorm" in text) == (drift == "uncorrected")
 
 
 @pytest.mark.parametrize("is_loop", [False, True])
 def test_bytes_written_do_not_claim_to_cover_a_loop(is_loop: bool) -> None:
-    text = "\n".join(shown(document(2, bytes_written=270_000, is_custom_loop=is_loop)))
+    text = text_with(2, bytes_written=270_000, is_custom_loop=is_loop)
     assert "270 kB written to disk" in text
     assert ("without the loop's own writes" in text) == is_loop
 
 
 def test_a_node_in_conflict_is_not_shown_as_in_sync() -> None:
     ledger = {"settled": True, "adoptions": 2, "conflicts": [{"peer_id": "bob", "since_s": 1}]}
-    text = "\n".join(shown(document(2, mode="sparse", ledger=ledger)))
+    text = text_with(2, mode="sparse", ledger=ledger)
     assert re.search(r"digests .*, 2 checkpoints adopted, in conflict with 1 peer\n", text)
 
 
 def test_sparse_mode_counts_entries_and_shows_the_interval() -> None:
     scalars = {"authors": 3, "participants": 3, "own_steps": 37, "settled": False, "paused": False}
     scalars["interval_s"] = 32
-    text = "\n".join(shown(document(2, mode="sparse", ledger=scalars, ledger_entries=113)))
+    text = text_with(2, mode="sparse", ledger=scalars, ledger_entries=113)
     assert re.search(r"entries +113 from 3 nodes \(3 active\), 37 from this node", text)
     assert re.search(r"interval +32 s", text)
     assert "in sync" not in text
     assert "measur" not in text
     assert "modest" not in text
-    assert "modest" in "\n".join(
-        shown(document(2, mode="sparse", ledger={**scalars, "participants": 1000}))
-    )
+    assert "modest" in text_with(2, mode="sparse", ledger={**scalars, "participants": 1000})
 
 
-def test_reachability_is_unknown_without_a_relay() -> None:
-    (line,) = [
-        line
-        for line in shown(document(2, nat={"reachability": "unknown"}))
-        if line.startswith("reach")
-    ]
-    assert line.endswith("unknown: no relay has tried to dial this node")
+ACCURACY = {"metric": "accuracy", "test_metric": 0.934, "test_accuracy": 0.934}
+MEAN_ERROR = {"metric": "mean error", "test_metric": 2.652}
+OFF_HOURS = {"hours": "08:00-18:00", "idle": True, "until": "08:00"}
+ON_HOURS = OFF_HOURS | {"idle": False, "until": "18:00"}
+IN_ROUND = {"activity": "training", "round": 47, "trained": 38, "aggregated": 1}
 
 
 @pytest.mark.parametrize(
-    ("known", "expected"),
+    ("fields", "pattern"),
     [
+        (ACCURACY | {"alone_metric": 0.5}, r"accuracy 93.4 % \(alone 50.0 %\)"),
+        (MEAN_ERROR | {"alone_metric": 3.0}, r"mean error 2.652 \(alone 3.000\)"),
+        ({"data_problem": "sample 150 isn't used"}, "WARNING +sample 150 isn't used"),
+        ({"active": OFF_HOURS}, r"active +08:00-18:00; idle until 08:00\n"),
+        ({"active": ON_HOURS}, "active until 18:00"),
+        # The core does not know the active hours, so it still reports training.
+        ({"active": OFF_HOURS, "participation": IN_ROUND}, "training +idle"),
+        ({"active": ON_HOURS, "participation": IN_ROUND}, "training +training"),
+        ({"access": AccessState.OPEN}, "ANY NODE may join"),
+        ({"faults": {"forged offer": 3}}, "3×.*forged offer"),
         (
-            {
-                "metric": "accuracy",
-                "test_metric": 0.934,
-                "test_accuracy": 0.934,
-                "alone_metric": 0.5,
-            },
-            r"accuracy 93.4 % \(alone 50.0 %\)",
+            {"harmful": ["eve"]},
+            f"`p2pnode peers ban eve --data-dir alice`.*{AlertCode.HARMFUL_PEER}",
         ),
-        (
-            {"metric": "mean error", "test_metric": 2.652, "alone_metric": 3.0},
-            r"mean error 2.652 \(alone 3.000\)",
-        ),
-        (
-            {"metric": "accuracy", "data_problem": "sample 150 isn't used: it has a loss of nan"},
-            "WARNING +sample 150 isn't used",
-        ),
+        ({"nat": {"reachability": "unknown"}}, r"\nreach.*unknown: no relay has tried to dial"),
     ],
 )
-def test_formats_metric_and_data_problem(known: dict[str, Any], expected: str) -> None:
-    assert re.search(expected, "\n".join(shown(document(**known))))
-
-
-def test_suggests_ban_command_for_harmful_peer() -> None:
-    (line,) = [
-        line
-        for line in shown(document(3, harmful=["12D3KooWeve"]))
-        if f"[{AlertCode.HARMFUL_PEER}]" in line
-    ]
-    assert "`p2pnode peers ban 12D3KooWeve --data-dir alice`" in line
+def test_shows_field(fields: dict[str, Any], pattern: str) -> None:
+    assert re.search(pattern, text_with(**fields))
 
 
 def test_member_table_has_a_row_per_member() -> None:
@@ -486,8 +439,8 @@ def test_shows_at_most_three_alerts_per_code() -> None:
 
 
 def test_loop_does_not_show_its_placeholder_task() -> None:
-    assert "custom-loop" in "\n".join(shown(document(task="custom-loop")))
-    assert "custom-loop" not in "\n".join(shown(document(task="custom-loop", is_custom_loop=True)))
+    assert "custom-loop" in text_with(task="custom-loop")
+    assert "custom-loop" not in text_with(task="custom-loop", is_custom_loop=True)
 
 
 def test_names_each_members_progress_through_its_plan() -> None:

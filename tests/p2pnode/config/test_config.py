@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import subprocess
 import sys
 import tempfile
@@ -17,11 +16,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pnode.config.config import Config, config_key, default_data_dir
-from p2pnode.config.invitation import Invitation, encode
+from p2pnode.config.invitation import encode
 from p2pnode.config.loading import CONFIG_FILE, data_directory, load
 from p2pnode.config.privacy import Private
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, ErrorCode
+from tests.p2pnode.config.test_invitation import ONE
 from tests.support import letters
 from tests.support.errors import raises
 
@@ -110,19 +110,7 @@ def test_flags_override_environment_which_overrides_file(
 def test_reads_invitation_from_file_environment_or_wrapped_text(
     tmp_path: Path, home: dict[str, str]
 ) -> None:
-    text = encode(
-        Invitation(
-            "garden",
-            b"swarm-id",
-            bytes(32),
-            (),
-            2**31,
-            b"sixteen is a key",
-            b"sixteen secrets!",
-            20,
-            signature=bytes(64),
-        )
-    )
+    text = encode(ONE)
     (tmp_path / "mail.txt").write_text(f"Here it is: {text}")
     (file := tmp_path / "p2pnode.toml").touch()
     for messages in (
@@ -369,14 +357,7 @@ def test_importing_the_package_loads_neither_torch_nor_libp2p() -> None:
         "{'torch', 'libp2p', 'trio', 'numpy', 'asyncio'} & set(sys.modules); assert not heavy, "
         "heavy"
     )
-    done = subprocess.run(
-        [sys.executable, "-c", code],
-        capture_output=True,
-        text=True,
-        env={**os.environ},
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def test_dotted_flags_form_the_private_table(tmp_path: Path) -> None:

@@ -213,13 +213,6 @@ def test_serves_in_a_thread_and_reports_a_used_port() -> None:
 
     with beside(DashboardAddress("127.0.0.1", 0)) as dashboard:
         port = urlsplit(dashboard.url).port
-        with (
-            raises(ErrorCode.CANNOT_LISTEN),
-            beside(DashboardAddress("203.0.113.1")),
-        ):
-            pass
-        with (
-            raises(ErrorCode.CANNOT_LISTEN),
-            beside(DashboardAddress("127.0.0.1", port)),
-        ):
-            pass
+        for address in (DashboardAddress("203.0.113.1"), DashboardAddress("127.0.0.1", port)):
+            with raises(ErrorCode.CANNOT_LISTEN), beside(address):
+                pass

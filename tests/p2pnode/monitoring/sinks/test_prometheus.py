@@ -75,16 +75,10 @@ def test_slow_clients_use_no_thread_and_are_disconnected(
 
 def test_refuses_unknown_host_names_on_loopback(serve: Serve) -> None:
     port = serve("127.0.0.1")
-    assert [ask(port, name)[0] for name in ("evil.example", f"evil.example:{port}", "")] == [
-        403,
-        403,
-        403,
-    ]
-    assert [ask(port, name)[0] for name in ("localhost", f"127.0.0.1:{port}", f"[::1]:{port}")] == [
-        200,
-        200,
-        200,
-    ]
+    for name in ("evil.example", f"evil.example:{port}", ""):
+        assert ask(port, name)[0] == 403, name
+    for name in ("localhost", f"127.0.0.1:{port}", f"[::1]:{port}"):
+        assert ask(port, name)[0] == 200, name
     assert ask(serve("0.0.0.0"), "greenhouse.example")[0] == 200, (
         "elsewhere Prometheus may ask by any name"
     )
@@ -104,6 +98,14 @@ def test_a_long_list_of_formats_is_refused_unread(serve: Serve) -> None:
 
 
 HEAD = b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\n"
+
+
+def send_raw(port: int, request: bytes) -> None:
+    """Send a request, and wait until the server closes the connection."""
+    with socket.create_connection(("127.0.0.1", port), COME_S) as client, suppress(ConnectionError):
+        client.sendall(request)
+        while client.recv(1 << 16):
+            pass
 
 
 def test_no_malformed_request_writes_to_the_log(
@@ -127,13 +129,7 @@ def test_no_malformed_request_writes_to_the_log(
         chunked,
         *(line + b"\r\nHost: 127.0.0.1\r\n\r\n" for line in lines),
     ):
-        with (
-            socket.create_connection(("127.0.0.1", port), COME_S) as client,
-            suppress(ConnectionError),
-        ):
-            client.sendall(request)
-            while client.recv(4096):
-                pass
+        send_raw(port, request)
     assert [
         record.getMessage() for record in caplog.records[before:] if record.levelno > logging.DEBUG
     ] == []
@@ -165,12 +161,6 @@ def test_no_request_costs_more_than_20_ms(serve: Serve, request_bytes: bytes) ->
     costs = []
     for _ in range(6):  # Use the minimum, to exclude the effect of machine load.
         began = time.clock_gettime(clock)
-        with (
-            socket.create_connection(("127.0.0.1", port), COME_S) as client,
-            suppress(ConnectionError),
-        ):
-            client.sendall(request_bytes)
-            while client.recv(1 << 16):
-                pass
+        send_raw(port, request_bytes)
         costs.append((time.clock_gettime(clock) - began) / slowdown())
     assert min(costs) < 0.02
