@@ -104,7 +104,7 @@ def scenario_blocks() -> dict[str, str]:
 def _describe_command(name: str, command: Any) -> str:
     parts = [f"### p2pnode {name}", inspect.cleandoc(command.help)]
     rows = [_describe_parameter(parameter) for parameter in command.params if not parameter.hidden]
-    if rows:
+    if rows and name != "init":  # Its flags are those of `run`.
         parts.append(_table(("Argument", "Default", "Description"), rows))
     return "\n\n".join(parts)
 
