@@ -32,6 +32,7 @@ from tests.support.merging import mixed, near, refuses
 from tests.support.networks import Residual, made, make_forward, mlp, network
 
 examples = settings(deadline=None, max_examples=15)
+SCHEMA = schema_of(mlp(50, 40, 30, 5).double())
 
 
 def merge(schema: Schema, local: Model, *received: Model) -> Model:
@@ -125,11 +126,10 @@ def test_step_toward_distant_models_is_bounded() -> None:
 
     The tensor's variance stays close to that of the models that agree.
     """
-    schema = schema_of(mlp(50, 40, 30, 5).double())
     local, friend, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 1, 2))
-    merged = Adaptive(aligning=False).merge(schema, local, 1, [(1, near(friend, 3)), (1, stranger)])
-    close = VarianceCorrected().merge(schema, local, 1, [(1, near(friend, 3))])
-    plain = Mean().merge(schema, local, 1, [(1, near(friend, 3)), (1, stranger)])
+    merged = Adaptive(aligning=False).merge(SCHEMA, local, 1, [(1, near(friend, 3)), (1, stranger)])
+    close = VarianceCorrected().merge(SCHEMA, local, 1, [(1, near(friend, 3))])
+    plain = Mean().merge(SCHEMA, local, 1, [(1, near(friend, 3)), (1, stranger)])
     for name in ("0.weight", "2.weight"):
         assert float((plain[name] - close[name]).norm()) > 10
         # Allow for the step and for the variance correction.
@@ -141,7 +141,6 @@ def test_step_toward_distant_models_is_bounded() -> None:
 @pytest.mark.parametrize("layers", ["all", "one"])
 def test_ignores_blank_model(value: float, layers: str) -> None:
     """A blank model has no effect on the result, whether it is merged alone or with others."""
-    schema = schema_of(mlp(50, 40, 30, 5).double())
     local, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
     blank = local | {
         name: torch.full_like(local[name], value)
@@ -154,29 +153,27 @@ def test_ignores_blank_model(value: float, layers: str) -> None:
         [stranger, near(local, 3)],
         [stranger, near(stranger, 3)],
     ):
-        merged = merge(schema, local, blank, *others, blank)
-        expected = merge(schema, local, *others) if others else local
+        merged = merge(SCHEMA, local, blank, *others, blank)
+        expected = merge(SCHEMA, local, *others) if others else local
         assert all(torch.equal(merged[name], expected[name]) for name in local)
     assert merged["0.weight"].data_ptr() != local["0.weight"].data_ptr()
 
 
 @pytest.mark.parametrize("factor", [-0.5, -1.0, -10.0])
 def test_ignores_negated_model(factor: float) -> None:
-    schema = schema_of(mlp(50, 40, 30, 5).double())
     local = state_of(made(mlp(50, 40, 30, 5), 1))
     opposite = {name: factor * value for name, value in near(local, 4).items()}
     for others in ([], [near(local, 3)]):
-        merged = merge(schema, local, opposite, *others)
-        expected = merge(schema, local, *others) if others else local
+        merged = merge(SCHEMA, local, opposite, *others)
+        expected = merge(SCHEMA, local, *others) if others else local
         assert all(torch.equal(merged[name], expected[name]) for name in local)
 
 
 def test_distant_model_does_not_set_the_scale() -> None:
-    schema = schema_of(mlp(50, 40, 30, 5).double())
     local, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
     huge = {name: 10 * value for name, value in stranger.items()}
     for others in ([near(local, 3), huge], [near(local, 3), stranger, huge]):
-        merged = merge(schema, local, *others)
+        merged = merge(SCHEMA, local, *others)
         for name in ("0.weight", "2.weight"):
             assert float(merged[name].std()) == pytest.approx(float(local[name].std()), rel=0.1)
 
@@ -187,11 +184,10 @@ def test_huge_biases_do_not_set_the_scale(alone: bool) -> None:
 
     Found with `simulate attacks --set attack=ipm --seed 3`.
     """
-    schema = schema_of(mlp(50, 40, 30, 5).double())
     local, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
     wild = local | {"4.bias": torch.tensor([20.0, -20, 5, -5, 0], dtype=torch.float64)}
     received = [(1.0, near(local, 3)), (0.1, wild), *([] if alone else [(0.01, stranger)])]
-    merged = Adaptive(aligning=False).merge(schema, local, 1, received)["4.bias"]
+    merged = Adaptive(aligning=False).merge(SCHEMA, local, 1, received)["4.bias"]
     assert float((merged - local["4.bias"]).norm()) < 0.06 * float(
         (wild["4.bias"] - local["4.bias"]).norm()
     )
@@ -203,12 +199,11 @@ def test_growing_weights_of_a_peer_do_not_spread(honest: int) -> None:
 
     Regression test: a node's weights grew a thousandfold in `simulate attacks`.
     """
-    schema = schema_of(mlp(50, 40, 30, 5).double())
     local = model = state_of(made(mlp(50, 40, 30, 5), 1))
     for count in range(10):
         grown = {name: 3 * value for name, value in model.items()}
         received = [(1.0, near(local, 10 * count + index)) for index in range(honest)]
-        model = Adaptive().merge(schema, model, 1, [(1.0, grown), *received])
+        model = Adaptive().merge(SCHEMA, model, 1, [(1.0, grown), *received])
     assert all(
         0.8 < float(value.std() / local[name].std()) < 1.3
         for name, value in model.items()
@@ -264,12 +259,7 @@ def test_refuses_invalid_model_among_distant_ones(bad: float) -> None:
         with refuses(index, tensor="2.bias"):
             merge(schema, local, *models)
     with refuses(1, tensor="2.bias", code=ModelFault.WRONG_SHAPE):
-        Adaptive().merge(
-            schema,
-            local,
-            1,
-            [(1, local), (1, {**stranger, "2.bias": torch.ones(1, dtype=torch.float64)})],
-        )
+        merge(schema, local, local, {**stranger, "2.bias": torch.ones(1, dtype=torch.float64)})
     with pytest.raises(ValueError, match="positive finite"):
         Adaptive().merge(schema, local, 1, [(bad, stranger)])
 
@@ -349,7 +339,6 @@ def test_all_layers_move_the_same_fraction(
 
 def test_distant_models_that_agree_share_one_matching(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first model's matching is reused. Separate matchings would differ and blur the mean."""
-    schema = schema_of(mlp(50, 40, 30, 5).double())
     local, first, other = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2, 3))
     matched: list[object] = []
 
@@ -359,15 +348,14 @@ def test_distant_models_that_agree_share_one_matching(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(adaptive, "match", watched)
     strangers = [first, other, near(first, 4, 0.1), near(other, 5, 0.1)]
-    Adaptive().merge(schema, local, 1, [(1, near(local, 6)), *((1, model) for model in strangers)])
+    Adaptive().merge(SCHEMA, local, 1, [(1, near(local, 6)), *((1, model) for model in strangers)])
     assert matched == [first, other]
 
 
 def test_newcomer_adopts_the_swarms_model_at_once() -> None:
     """A newcomer's model has another initialization and almost no weight, so it is discarded."""
-    schema = schema_of(mlp(50, 40, 30, 5).double())
     local, other = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
     swarm = [(100.0, near(other, seed)) for seed in (3, 4, 5)]
-    assert agreement(schema, local, other) < 0.2
-    merged = Adaptive(aligning=False).merge(schema, local, 1.0, swarm)
-    assert agreement(schema, merged, other) > 0.99
+    assert agreement(SCHEMA, local, other) < 0.2
+    merged = Adaptive(aligning=False).merge(SCHEMA, local, 1.0, swarm)
+    assert agreement(SCHEMA, merged, other) > 0.99

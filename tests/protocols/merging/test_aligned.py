@@ -6,6 +6,7 @@ Models with an unrecognized architecture are not permuted.
 from __future__ import annotations
 
 import math
+from functools import partial
 from itertools import permutations
 
 import numpy as np
@@ -112,45 +113,28 @@ def test_non_chain_is_merged_by_the_inner_rule(module: nn.Module, why: str) -> N
     with pytest.raises(NotAChain, match=why):
         chain_of(schema)
     rule = Aligned(Mean())
-    local, other = (
-        {
-            name: torch.randn_like(value)
-            for name, value in state_of(module).items()
-            if value.is_floating_point()
-        }
-        for _ in "ab"
-    )
+    floats = {name: value for name, value in state_of(module).items() if value.is_floating_point()}
+    local, other = ({name: torch.randn_like(floats[name]) for name in floats} for _ in "ab")
     schema = Schema(tuple(spec for spec in schema.tensors if spec.name in local))
     merged, plain = (first.merge(schema, local, 1, [(1, other)]) for first in (rule, Mean()))
     assert all(torch.equal(merged[name], plain[name]) for name in local)
 
 
 def test_sample_inputs_reveal_what_shapes_hide() -> None:
-    inputs = torch.randn(4, 6, dtype=torch.float64)
-    for module, sound in ((Residual(), False), (mlp(6, 6, 6, 3), True)):
-        made(module, 1)
-        schema = schema_of(module)
-        assert chain_of(schema).widths == (6, 6)
-        assert (
-            is_permutation_invariant(
-                schema,
-                state_of(module),
-                lambda state, module=module: make_forward(module, inputs, state),
-            )
-            is sound
-        )
+    rows = torch.randn(4, 6, dtype=torch.float64)
     images = torch.randn(2, 4, 8, 8, dtype=torch.float64)
-    for grouped in (
-        nn.Sequential(nn.Conv2d(4, 4, 3), nn.GroupNorm(2, 4), nn.ReLU(), nn.Conv2d(4, 2, 3)),
-        nn.Sequential(nn.Conv2d(4, 4, 3, groups=4), nn.Conv2d(4, 2, 3)),
+    normed = nn.Sequential(nn.Conv2d(4, 4, 3), nn.GroupNorm(2, 4), nn.ReLU(), nn.Conv2d(4, 2, 3))
+    grouped = nn.Sequential(nn.Conv2d(4, 4, 3, groups=4), nn.Conv2d(4, 2, 3))
+    for module, inputs, widths, is_sound in (
+        (mlp(6, 6, 6, 3), rows, (6, 6), True),
+        (Residual(), rows, (6, 6), False),
+        (normed, images, (4,), False),
+        (grouped, images, (4,), False),
     ):
-        made(grouped, 1)
-        assert chain_of(schema_of(grouped)).widths == (4,)
-        assert not is_permutation_invariant(
-            schema_of(grouped),
-            state_of(grouped),
-            lambda state, module=grouped: make_forward(module, images, state),
-        )
+        schema = schema_of(made(module, 1))
+        assert chain_of(schema).widths == widths
+        forward = partial(make_forward, module, inputs)
+        assert is_permutation_invariant(schema, state_of(module), forward) is is_sound
     assert not is_permutation_invariant(schema_of(nn.LSTM(2, 2)), {}, lambda state: images)
 
 
@@ -253,7 +237,5 @@ def test_handles_schema_without_hidden_units() -> None:
         )
     )
     model = {"a.weight": torch.empty(3, 0), "b.weight": torch.ones(2, 3)}
-    assert Aligned().merge(schema, model, 1, [(1, model)])["b.weight"].tolist() == [
-        [1, 1, 1],
-        [1, 1, 1],
-    ]
+    merged = Aligned().merge(schema, model, 1, [(1, model)])
+    assert torch.equal(merged["b.weight"], torch.ones(2, 3))

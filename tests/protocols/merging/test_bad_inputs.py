@@ -109,25 +109,18 @@ BAD_FORMS: list[tuple[str, Change]] = [
     ("count", lambda tensor: None),
 ]
 
-BAD_NAMES: list[tuple[ModelFault, str, Callable[[State], State]]] = [
-    (
-        ModelFault.MISSING_TENSOR,
-        "w",
-        lambda state: {name: state[name] for name in state if name != "w"},
-    ),
-    (
-        ModelFault.MISSING_TENSOR,
-        "double",
-        lambda state: {name: state[name] for name in state if name != "double"},
-    ),
-    (ModelFault.MISSING_TENSOR, "big", lambda state: {}),
-    (
-        ModelFault.MISSING_TENSOR,
-        "w",
-        lambda state: {name.upper() if name == "w" else name: state[name] for name in state},
-    ),
-    (ModelFault.UNKNOWN_TENSOR, "x", lambda state: {**state, "x": torch.zeros(1)}),
-    (ModelFault.UNKNOWN_TENSOR, "7", lambda state: {**state, 7: torch.zeros(1)}),  # type: ignore[dict-item]
+
+def without(missing: str) -> State:
+    return {name: tensor for name, tensor in model(2).items() if name != missing}
+
+
+BAD_NAMES = [
+    (ModelFault.MISSING_TENSOR, "w", without("w")),
+    (ModelFault.MISSING_TENSOR, "double", without("double")),
+    (ModelFault.MISSING_TENSOR, "big", {}),
+    (ModelFault.MISSING_TENSOR, "w", without("w") | {"W": model(2)["w"]}),
+    (ModelFault.UNKNOWN_TENSOR, "x", model(2) | {"x": torch.zeros(1)}),
+    (ModelFault.UNKNOWN_TENSOR, "7", model(2) | {7: torch.zeros(1)}),
 ]
 
 
@@ -167,11 +160,9 @@ def test_a_bad_tensor_is_refused(name: str, change: Change) -> None:
     refused({**good, name: change(good[name])}, name)
 
 
-@pytest.mark.parametrize(("code", "tensor", "change"), BAD_NAMES)
-def test_bad_names_are_refused(
-    code: ModelFault, tensor: str, change: Callable[[State], State]
-) -> None:
-    assert refused(change(dict(model(2))), tensor) is code
+@pytest.mark.parametrize(("code", "tensor", "bad"), BAD_NAMES)
+def test_bad_names_are_refused(code: ModelFault, tensor: str, bad: State) -> None:
+    assert refused(bad, tensor) is code
 
 
 def test_error_lists_only_the_first_missing_names() -> None:

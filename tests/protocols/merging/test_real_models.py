@@ -192,13 +192,9 @@ def test_example_rule_works() -> None:
         merged = rule.merge(schema, local, 1, [(1, other) for other in received])
         expected = np.median([model["0.weight"].numpy() for model in (local, *received)], axis=0)
         assert np.allclose(merged["0.weight"].numpy(), expected, rtol=1e-5, atol=1e-7)
+    spoiled = {**others[1], "4.bias": torch.full((3,), math.nan)}
     with refuses(1):
-        rule.merge(
-            schema,
-            local,
-            1,
-            [(1, others[0]), (1, {**others[1], "4.bias": torch.full((3,), math.nan)})],
-        )
+        rule.merge(schema, local, 1, [(1, others[0]), (1, spoiled)])
 
 
 def test_rules_are_loaded_by_name() -> None:

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import torch
 
-from p2pnode.protocols.encoding.tensors import Role, Schema, TensorSpec
 from p2pnode.protocols.merging import rule_named
+from tests.protocols.merging.test_rules import single
 
 ROBUST = (
     "NearestNeighbors",
@@ -23,7 +23,6 @@ ROBUST = (
     "FlagAggregator",
     "WFAgg",
 )
-SCHEMA = Schema((TensorSpec("t", (60, 9), torch.float32, Role.WEIGHT),))
 
 
 @pytest.fixture(scope="module")
@@ -50,13 +49,6 @@ def models(count: int, seed: int) -> list[torch.Tensor]:
     return [common + 0.3 * torch.randn(60, 9, generator=rng) for _ in range(count)]
 
 
-def merged(name: str, values: list[torch.Tensor]) -> torch.Tensor:
-    local, *others = values
-    return rule_named(name).merge(
-        SCHEMA, {"t": local}, 1.0, [(1.0, {"t": other}) for other in others]
-    )["t"]
-
-
 @pytest.mark.parametrize("count", [4, 5, 7, 10])
 @pytest.mark.parametrize(
     ("ours", "theirs"),
@@ -65,7 +57,7 @@ def merged(name: str, values: list[torch.Tensor]) -> torch.Tensor:
 def test_rules_match_byzfl(byzfl: Any, count: int, ours: str, theirs: str) -> None:
     values = models(count, count)
     expected = getattr(byzfl, theirs)(f=(count - 1) // 3)([value.flatten() for value in values])
-    assert torch.allclose(merged(ours, values).flatten(), expected, atol=1e-5)
+    assert torch.allclose(single(rule_named(ours), values).flatten(), expected, atol=1e-5)
 
 
 @pytest.mark.parametrize("name", ROBUST)
@@ -79,7 +71,7 @@ def test_one_attacker_of_four_has_bounded_effect(name: str, attack: str) -> None
     }[attack]
     middle = torch.stack(honest).mean(0)
     spread = max(float((honest_model - middle).norm()) for honest_model in honest)
-    assert float((merged(name, [*honest, bad]) - middle).norm()) < 1.5 * spread
+    assert float((single(rule_named(name), [*honest, bad]) - middle).norm()) < 1.5 * spread
 
 
 @pytest.mark.parametrize("count", [3, 4, 5, 9])
@@ -96,18 +88,14 @@ def test_flag_aggregator_projects_on_the_least_squares_subspace(
         found = torch.linalg.svd(away / lengths * weights, full_matrices=False).U[:, : count // 2]
         weights = (1 - (found.T @ (away / lengths)).square().sum(0) + 1e-7) ** -0.25
     step = found @ found.T @ (away / lengths).sum(1) * lengths.median() / count
-    result = merged("FlagAggregator", [value.float().reshape(60, 9) for value in (local, *others)])
+    result = single(
+        rule_named("FlagAggregator"), [value.float().reshape(60, 9) for value in (local, *others)]
+    )
     assert torch.allclose(result.double().flatten(), local + step, atol=1e-5)
 
 
 def test_wfagg_merges_models_near_and_aligned_with_the_median() -> None:
     """The median is (2, 1). One model is too far from it, and another points elsewhere."""
-    schema = Schema((TensorSpec("t", (2,), torch.float32, Role.WEIGHT),))
-    local, *others = (
-        torch.tensor(value)
-        for value in ([2.0, 1.0], [2.2, 1.0], [20.0, 10.0], [1.0, 1.9], [2.0, 0.8])
-    )
-    result = rule_named("WFAgg").merge(
-        schema, {"t": local}, 1.0, [(1.0, {"t": other}) for other in others]
-    )["t"]
+    local, *others = torch.tensor([[2.0, 1.0], [2.2, 1.0], [20.0, 10.0], [1.0, 1.9], [2.0, 0.8]])
+    result = single(rule_named("WFAgg"), [local, *others])
     assert torch.allclose(result, (local + others[0] + others[3]) / 3)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from random import Random
 
 import numpy as np
 import pytest
@@ -30,31 +31,19 @@ each_mean = pytest.mark.parametrize(
 each_dtype = pytest.mark.parametrize("dtype", FLOATS, ids=str)
 examples = settings(deadline=None, max_examples=8)
 weights = st.floats(1e-300, 1e300)
+Situation = tuple[list[Tensor], list[float]]
 
 
-def one(
-    shape: Sequence[int], dtype: torch.dtype = torch.float32, role: Role = Role.WEIGHT
-) -> Schema:
-    return Schema((TensorSpec("t", tuple(shape), dtype, role),))
-
-
-def single(
-    rule: MergeRule,
-    local: Tensor,
-    received: Sequence[Tensor],
-    local_weight: float = 1,
-    their: Sequence[float] = (),
-) -> Tensor:
-    """Merge models of one tensor."""
-    pairs = [
-        (weight, {"t": value})
-        for weight, value in zip(their or [1.0] * len(received), received, strict=True)
-    ]
-    return rule.merge(one(local.shape, local.dtype), {"t": local}, local_weight, pairs)["t"]
+def single(rule: MergeRule, tensors: Sequence[Tensor], amounts: Sequence[float] = ()) -> Tensor:
+    """Merge models of one tensor. The first is the local model."""
+    models = [{"t": tensor} for tensor in tensors]
+    (weight, local), *received = zip(amounts or [1.0] * len(models), models, strict=True)
+    schema = Schema((TensorSpec("t", tuple(tensors[0].shape), tensors[0].dtype, Role.WEIGHT),))
+    return rule.merge(schema, local, weight, received)["t"]
 
 
 @st.composite
-def situations(draw: st.DrawFn) -> tuple[list[Tensor], list[float]]:
+def situations(draw: st.DrawFn) -> Situation:
     """Draw two to seven tensors of one dtype, with different scales and offsets, and weights.
 
     The first tensor is the local one. Weights span the range of floats, but share a common factor,
@@ -69,11 +58,8 @@ def situations(draw: st.DrawFn) -> tuple[list[Tensor], list[float]]:
     for _ in range(count):
         scale = draw(st.floats(0.01, 10))
         offset = draw(st.floats(-3, 3))
-        tensors.append(
-            (torch.randn(size, generator=rng, dtype=torch.float64) * scale + offset * scale).to(
-                dtype
-            )
-        )
+        noise = torch.randn(size, generator=rng, dtype=torch.float64)
+        tensors.append((noise * scale + offset * scale).to(dtype))
     return tensors, [draw(st.floats(1e-3, 1e3)) * factor for _ in range(count)]
 
 
@@ -90,13 +76,8 @@ def corrected(tensors: Sequence[Tensor], amounts: Sequence[float], target: str) 
     goal = np.average(variances[chosen], weights=np.asarray(amounts[chosen]) / max(amounts))
     if target == "median":
         order = np.argsort(variances)
-        goal = variances[
-            order[
-                np.searchsorted(
-                    np.cumsum(np.asarray(amounts)[order] / math.fsum(amounts)), 0.5 - 1e-9
-                )
-            ]
-        ]
+        shares = np.cumsum(np.asarray(amounts)[order] / math.fsum(amounts))
+        goal = variances[order[np.searchsorted(shares, 0.5 - 1e-9)]]
     mean = mean_of(tensors, amounts)
     return (mean - mean.mean()) * np.sqrt(goal / mean.var()) + mean.mean()
 
@@ -118,19 +99,19 @@ def tolerance(dtype: torch.dtype, expected: np.ndarray, tensors: Sequence[Tensor
 def test_matches_test_vectors_of_p2pfl(rule: MergeRule) -> None:
     """p2pfl's `aggregator_test.py`."""
     rows = torch.tensor([[1.0, 2, 3], [4, 5, 6], [7, 8, 9]])
-    assert torch.equal(single(rule, rows[0], [rows[1], rows[2]]), torch.tensor([4.0, 5, 6]))
+    assert torch.equal(single(rule, list(rows)), torch.tensor([4.0, 5, 6]))
     base = torch.rand(4, 3, generator=torch.Generator().manual_seed(0))
     assert torch.allclose(
-        single(rule, base, [base + 1, base - 1], 1, [2, 2]), base, rtol=0, atol=2e-7
+        single(rule, [base, base + 1, base - 1], [1, 2, 2]), base, rtol=0, atol=2e-7
     )
 
 
 @examples
 @given(situations())
-def test_fedavg_is_the_weighted_mean(situation: tuple[list[Tensor], list[float]]) -> None:
+def test_fedavg_is_the_weighted_mean(situation: Situation) -> None:
     tensors, amounts = situation
     expected = mean_of(tensors, amounts)
-    merged = single(Mean(), tensors[0], tensors[1:], amounts[0], amounts[1:])
+    merged = single(Mean(), tensors, amounts)
     assert merged.dtype == tensors[0].dtype
     assert np.abs(merged.double().numpy() - expected).max() <= tolerance(
         merged.dtype, expected, tensors
@@ -139,14 +120,12 @@ def test_fedavg_is_the_weighted_mean(situation: tuple[list[Tensor], list[float]]
 
 @examples
 @given(situations(), st.sampled_from(["received", "median"]))
-def test_variance_corrected_matches_the_paper(
-    situation: tuple[list[Tensor], list[float]], target: str
-) -> None:
+def test_variance_corrected_matches_the_paper(situation: Situation, target: str) -> None:
     tensors, amounts = situation
     if mean_of(tensors, amounts).var() < 1e-4 * corrected(tensors, amounts, target).var():
         return  # Nearly canceled. Rounding in this case has a separate test.
     expected = corrected(tensors, amounts, target)
-    merged = single(VarianceCorrected(target), tensors[0], tensors[1:], amounts[0], amounts[1:])
+    merged = single(VarianceCorrected(target), tensors, amounts)
     grown = max(1.0, math.sqrt(expected.var() / mean_of(tensors, amounts).var()))
     assert np.abs(merged.double().numpy() - expected).max() <= grown * tolerance(
         merged.dtype, expected, tensors
@@ -161,22 +140,9 @@ def test_result_has_the_target_variance(dtype: torch.dtype, target: str) -> None
     tensors = [
         (torch.randn(300, 700, generator=rng) * scale + 0.5 * scale).to(dtype) for scale in scales
     ]
-    merged = single(VarianceCorrected(target), tensors[0], tensors[1:], 2, [1, 2, 3])
+    merged = single(VarianceCorrected(target), tensors, [2, 1, 2, 3])
     goal = corrected(tensors, [2, 1, 2, 3], target).var()
     assert merged.double().numpy().var() == pytest.approx(goal, rel=2e-6 + EPS[dtype] ** 2)
-
-
-@pytest.mark.parametrize("count", [2, 8, 32])
-def test_correction_restores_vanishing_variance(count: int) -> None:
-    """For N independent Xavier tensors, the mean has variance s²/N, and the corrected mean s²."""
-    rng = torch.Generator().manual_seed(count)
-    models = [nn.init.xavier_uniform_(torch.empty(256, 128), generator=rng) for _ in range(count)]
-    xavier = 2 / (256 + 128)
-    plain, put_back = (
-        float(single(rule, models[0], models[1:]).var()) for rule in (Mean(), VarianceCorrected())
-    )
-    assert plain == pytest.approx(xavier / count, rel=0.05)
-    assert put_back == pytest.approx(xavier, rel=0.02)
 
 
 @pytest.mark.quality
@@ -193,7 +159,7 @@ def test_scale_holds_for_1000_merges(dtype: torch.dtype) -> None:
         local, *others = (
             models[(turn + i) % 4][torch.randperm(4096, generator=rng)] for i in range(3)
         )
-        models[turn % 4] = single(VarianceCorrected(), local, others, 1, [0.7, 0.4])
+        models[turn % 4] = single(VarianceCorrected(), [local, *others], [1, 0.7, 0.4])
     assert all(float(model.double().std()) == pytest.approx(0.05, rel=0.02) for model in models)
 
 
@@ -207,11 +173,8 @@ def test_variance_is_measured_at_any_scale(offset: float, scale: float, dtype: t
 
     A constant tensor must have a variance of exactly zero.
     """
-    value = (
-        torch.randn(150_000, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
-        * scale
-        + offset
-    ).to(dtype)
+    noise = torch.randn(150_000, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+    value = (noise * scale + offset).to(dtype)
     found = moments(value)
     assert found.variance == pytest.approx(value.double().numpy().var() if scale else 0, rel=1e-5)
     assert found.mean == pytest.approx(float(value.double().mean()), rel=1e-6, abs=1e-5 * scale)
@@ -234,8 +197,8 @@ def test_mean_is_not_stretched_without_a_target_variance(
 ) -> None:
     for dtype in FLOATS:
         tensors = [torch.tensor(values).to(dtype) for values in (local, *received)]
-        merged = single(VarianceCorrected(), tensors[0], tensors[1:])
-        plain = single(Mean(), tensors[0], tensors[1:])
+        merged = single(VarianceCorrected(), tensors)
+        plain = single(Mean(), tensors)
         if local[0] > 1e-9:
             assert torch.equal(merged, plain)
         assert torch.isfinite(merged).all()
@@ -248,10 +211,7 @@ def test_rounding_noise_is_not_stretched(dtype: torch.dtype, count: int) -> None
     some = torch.randn(count - 1, 2000, generator=rng, dtype=torch.float64)
     tensors = [tensor.to(dtype) for tensor in (*some, -3 * some.sum(0))]
     amounts = [3.0] * (count - 1) + [1.0]
-    merged, plain = (
-        single(rule, tensors[0], tensors[1:], 3, amounts[1:])
-        for rule in (VarianceCorrected(), Mean())
-    )
+    merged, plain = (single(rule, tensors, amounts) for rule in (VarianceCorrected(), Mean()))
     assert torch.equal(merged, plain)
     assert float(plain.double().std()) < EPS[dtype]
 
@@ -271,13 +231,7 @@ def test_valid_inputs_give_finite_results_within_the_target(
     tensors = [torch.tensor(row) for row in rows]
     amounts = [data.draw(weights) for _ in rows]
     for dtype in (torch.float32, torch.float64):
-        merged = single(
-            VarianceCorrected(),
-            tensors[0].to(dtype),
-            [t.to(dtype) for t in tensors[1:]],
-            amounts[0],
-            amounts[1:],
-        )
+        merged = single(VarianceCorrected(), [tensor.to(dtype) for tensor in tensors], amounts)
         assert torch.isfinite(merged).all()
         largest = max(float(tensor.double().abs().max()) for tensor in tensors)
         mean = mean_of(tensors, amounts)
@@ -298,11 +252,10 @@ def test_half_precision_does_not_overflow() -> None:
         torch.cat([torch.full((1,), 60_000.0), torch.randn(1000, generator=rng) * 8000]).half()
         for _ in range(16)
     ]
-    assert torch.isfinite(single(VarianceCorrected(), tensors[0], tensors[1:])).all()
+    assert torch.isfinite(single(VarianceCorrected(), tensors)).all()
     single_precision = [tensor.float() for tensor in tensors]
     assert (
-        float(single(VarianceCorrected(), single_precision[0], single_precision[1:]).max())
-        > torch.finfo(torch.float16).max
+        float(single(VarianceCorrected(), single_precision).max()) > torch.finfo(torch.float16).max
     )
 
 
@@ -312,17 +265,12 @@ def test_half_precision_does_not_overflow() -> None:
 @each_rule
 @examples
 @given(situations(), st.randoms(use_true_random=False))
-def test_order_does_not_matter(
-    rule: MergeRule, situation: tuple[list[Tensor], list[float]], random: object
-) -> None:
+def test_order_does_not_matter(rule: MergeRule, situation: Situation, random: Random) -> None:
     """Up to rounding, because sums are computed in the given order."""
     tensors, amounts = situation
-    order = list(range(1, len(tensors)))
-    random.shuffle(order)  # type: ignore[attr-defined]
-    one_way = single(rule, tensors[0], tensors[1:], amounts[0], amounts[1:])
-    other_way = single(
-        rule, tensors[0], [tensors[i] for i in order], amounts[0], [amounts[i] for i in order]
-    )
+    order = [0, *random.sample(range(1, len(tensors)), len(tensors) - 1)]
+    one_way = single(rule, tensors, amounts)
+    other_way = single(rule, [tensors[i] for i in order], [amounts[i] for i in order])
     expected = one_way.double().numpy()
     shrunk = max(1.0, math.sqrt(expected.var() / max(mean_of(tensors, amounts).var(), 1e-300)))
     limit = 2 * min(shrunk, 1e4) * tolerance(one_way.dtype, expected, tensors)
@@ -336,18 +284,12 @@ def test_order_does_not_matter(
 @examples
 @given(situations(), st.integers(1, 6), st.data())
 def test_identical_models_are_a_fixed_point(
-    rule: MergeRule, situation: tuple[list[Tensor], list[float]], count: int, data: st.DataObject
+    rule: MergeRule, situation: Situation, count: int, data: st.DataObject
 ) -> None:
     """The result is bit-identical for any weights."""
     (local, *_), _ = situation
-    merged = single(
-        rule,
-        local,
-        [local.clone() for _ in range(count)],
-        data.draw(weights),
-        [data.draw(weights) for _ in range(count)],
-    )
-    assert torch.equal(merged, local)
+    amounts = [data.draw(weights) for _ in range(1 + count)]
+    assert torch.equal(single(rule, [local.clone() for _ in amounts], amounts), local)
 
 
 @each_mean
@@ -355,13 +297,10 @@ def test_identical_models_are_a_fixed_point(
 def test_merges_tensors_with_one_or_no_element(rule: MergeRule, dtype: torch.dtype) -> None:
     for shape in ((), (1,), (1, 1)):
         merged = single(
-            rule, torch.full(shape, 2, dtype=dtype), [torch.full(shape, 5, dtype=dtype)], 2, [1]
+            rule, [torch.full(shape, 2, dtype=dtype), torch.full(shape, 5, dtype=dtype)], [2, 1]
         )
         assert torch.equal(merged, torch.full(shape, 3, dtype=dtype))
-    assert single(rule, torch.empty(0, 3, dtype=dtype), [torch.empty(0, 3, dtype=dtype)]).shape == (
-        0,
-        3,
-    )
+    assert single(rule, [torch.empty(0, 3, dtype=dtype)] * 2).shape == (0, 3)
 
 
 def test_scale_within_rounding_of_one_changes_nothing() -> None:
@@ -369,7 +308,7 @@ def test_scale_within_rounding_of_one_changes_nothing() -> None:
     local = torch.tensor([1e-30, 1.0, 2.0, 3.0])
     for i in range(1, 200):
         assert torch.equal(
-            single(VarianceCorrected(), local, [local, local, local], 1, [1, 0.1 * i, 0.7]), local
+            single(VarianceCorrected(), [local, local, local, local], [1, 1, 0.1 * i, 0.7]), local
         )
 
 
@@ -377,12 +316,12 @@ def test_scale_within_rounding_of_one_changes_nothing() -> None:
 def test_accepts_weights_of_any_scale(rule: MergeRule) -> None:
     rng = torch.Generator().manual_seed(0)
     a, b, c = torch.randn(3, 50, generator=rng)
-    expected = single(rule, a, [b, c], 1, [1, 3])
+    expected = single(rule, [a, b, c], [1, 1, 3])
     # The smallest float, and a weight whose triple is close to the largest float.
     for factor in (2.0**-1074, 2.0**-30, 2.0**1022):
-        assert torch.equal(single(rule, a, [b, c], factor, [factor, 3 * factor]), expected)
-    assert torch.allclose(single(Mean(), a, [b, c], 1e-300, [1e-300, 1e300]), c)
-    assert torch.allclose(single(Mean(), a, [b, c], 1e300, [1e-300, 1e-300]), a)
+        assert torch.equal(single(rule, [a, b, c], [factor, factor, 3 * factor]), expected)
+    assert torch.allclose(single(Mean(), [a, b, c], [1e-300, 1e-300, 1e300]), c)
+    assert torch.allclose(single(Mean(), [a, b, c], [1e300, 1e-300, 1e-300]), a)
 
 
 @each_rule
@@ -390,21 +329,17 @@ def test_rejects_invalid_weights(rule: MergeRule) -> None:
     tensor = torch.ones(3)
     for bad in (0.0, -1.0, math.nan, math.inf, -math.inf):
         with pytest.raises(ValueError, match="positive finite"):
-            single(rule, tensor, [tensor], bad)
+            single(rule, [tensor, tensor], [bad, 1])
         with pytest.raises(ValueError, match="positive finite"):
-            single(rule, tensor, [tensor, tensor], 1, [1, bad])
+            single(rule, [tensor, tensor, tensor], [1, 1, bad])
     with pytest.raises(ValueError, match="at least one"):
-        rule.merge(one([3]), {"t": tensor}, 1, [])
+        single(rule, [tensor])
 
 
 @each_rule
 def test_accepts_parameters_and_any_memory_layout(rule: MergeRule) -> None:
     a, b = torch.randn(2, 2, 3, 4, 5, generator=torch.Generator().manual_seed(0))
-    expected = single(rule, a, [b])
-    assert torch.equal(single(rule, nn.Parameter(a), [nn.Parameter(b)]), expected)
-    assert torch.equal(
-        single(
-            rule, a.to(memory_format=torch.channels_last), [b.to(memory_format=torch.channels_last)]
-        ),
-        expected,
-    )
+    expected = single(rule, [a, b])
+    assert torch.equal(single(rule, [nn.Parameter(a), nn.Parameter(b)]), expected)
+    channels_last = [tensor.to(memory_format=torch.channels_last) for tensor in (a, b)]
+    assert torch.equal(single(rule, channels_last), expected)

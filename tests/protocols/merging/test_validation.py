@@ -130,19 +130,11 @@ def test_invalid_model_is_excluded_from_every_attempt() -> None:
     models = [(1.0, shifted(1.0)), (1.0, spoiled), (1.0, shifted(0.8))]
     bound = LOCAL["0.bias"].max() + 0.5
     result = merge(models, keep=lambda merged: bool(merged["0.bias"].max() < bound))
-    assert (result.kept, result.used, result.harmful, list(result.faults)) == (
-        True,
-        (2,),
-        (0,),
-        [1],
-    )
+    assert (result.kept, result.used, result.harmful) == (True, (2,), (0,))
+    assert list(result.faults) == [1]
     nothing = merge([(1.0, spoiled)], keep=lambda merged: True)
-    assert (nothing.kept, nothing.used, nothing.harmful, list(nothing.faults)) == (
-        False,
-        (),
-        (),
-        [0],
-    )
+    assert (nothing.kept, nothing.used, nothing.harmful) == (False, (), ())
+    assert list(nothing.faults) == [0]
 
 
 # --- distance weighting ---------------------------------------------------------------------------
