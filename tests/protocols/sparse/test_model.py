@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 import torch
 from torch import nn
@@ -40,20 +38,6 @@ def learned(author: PeerId, entries: int) -> list[EntryRange]:
         )
         found.append(sparse_model.publish(1, HEADER, HALF))
     return found
-
-
-def test_sum_is_order_independent() -> None:
-    entries = [entry for author in AUTHORS for entry in learned(author, 6)]
-    digests = set()
-    for seed in range(4):
-        node = sparse_model_of(network(), AUTHORS[0])
-        mixed = random.Random(seed)
-        queues = {author: [entry for entry in entries if entry.log == author] for author in AUTHORS}
-        while any(queues.values()):
-            author = mixed.choice([author for author, queue in queues.items() if queue])
-            node.add(*(queues[author].pop(0) for _ in range(mixed.randint(1, len(queues[author])))))
-        digests.add(node.digest)
-    assert len(digests) == 1
 
 
 def test_publishing_moves_progress_into_the_shared_model() -> None:

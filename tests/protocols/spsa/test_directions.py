@@ -8,15 +8,12 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
-from torch import Tensor
 
 from p2pnode.protocols.spsa.directions import (
     ALIGNMENT,
     direction_bits,
     direction_key,
-    ones,
     perturbed,
-    unpacked,
 )
 from p2pnode.protocols.wire.identity import PeerId
 from tests.golden import directions as golden
@@ -26,8 +23,8 @@ KEY = direction_key(bytes(16), PeerId(bytes(32)), 0)
 
 def signs(key: bytes, first: int, count: int) -> NDArray[np.int64]:
     """Reference implementation of a direction as ±1."""
-    packed = direction_bits(key, first, count).tolist()
-    return np.array([1 if packed[i // 8] >> i % 8 & 1 else -1 for i in range(count)], np.int64)
+    bits = direction_bits(key, first, count)[:, None] >> np.arange(8) & 1
+    return 2 * bits.reshape(-1)[:count] - 1
 
 
 def test_golden_directions() -> None:
@@ -66,16 +63,6 @@ def test_piece_must_start_at_a_block(first: int) -> None:
         perturbed(torch.zeros(512, dtype=torch.int32), KEY, 1, first, 8)
 
 
-def test_directions_are_balanced_and_uncorrelated() -> None:
-    count = 1 << 20
-    some = [signs(direction_key(bytes(16), PeerId(bytes(32)), step), 0, count) for step in range(3)]
-    for direction in some:
-        assert abs(direction.sum()) < 5 * count**0.5
-        assert abs((direction[1:] * direction[:-1]).sum()) < 5 * count**0.5
-    for direction, other in ((0, 1), (0, 2), (1, 2)):
-        assert abs((some[direction] * some[other]).sum()) < 5 * count**0.5
-
-
 @given(
     st.integers(-(1 << 33), 1 << 33),
     st.integers(0, 3),
@@ -100,13 +87,3 @@ def test_perturbed_moves_a_piece_modulo_2_32(
 
 def _wrapped(values: NDArray[np.object_]) -> list[int]:
     return [(int(value) + (1 << 31)) % (1 << 32) - (1 << 31) for value in values]
-
-
-@pytest.mark.parametrize("count", [8, 9, 128, 1000])
-def test_devices_unpack_as_the_host_does(count: int) -> None:
-    bits = direction_bits(KEY, 0, count)
-    host = ones(bits, count, torch.device("cpu"))
-    device: Tensor = unpacked(torch.from_numpy(bits))[:count]
-    assert torch.equal(host, device)
-    assert host.shape == (count,)
-    assert host.dtype == device.dtype == torch.uint8

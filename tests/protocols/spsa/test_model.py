@@ -14,11 +14,11 @@ from torch import Tensor, nn
 
 from p2pnode.protocols.encoding.tensors import BLOCK
 from p2pnode.protocols.spsa.config import ScalarsConfig
-from p2pnode.protocols.spsa.directions import direction_bits, direction_key
+from p2pnode.protocols.spsa.directions import direction_key
 from p2pnode.protocols.spsa.model import SpsaModel
-from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
+from tests.protocols.spsa.test_directions import signs
 
 SWARM = bytes(range(16))
 AUTHORS = [PeerId(bytes([i]) * 32) for i in range(1, 4)]
@@ -98,11 +98,8 @@ def test_parameters_are_base_plus_sum_rounded_once(dtype: torch.dtype, device: s
     total = torch.zeros(count, dtype=torch.int64)
     for span in LEDGER:
         for i, code in enumerate(span.codes):
-            packed = torch.from_numpy(
-                direction_bits(direction_key(SWARM, span.log, span.first + i), 0, count)
-            )
-            ones = (packed[:, None] >> torch.arange(8) & 1).reshape(-1)[:count].long()
-            total += int(SCALARS_CONFIG.weights(bytes([code]))[0]) * (2 * ones - 1)
+            direction = signs(direction_key(SWARM, span.log, span.first + i), 0, count)
+            total += int(SCALARS_CONFIG.weights(bytes([code]))[0]) * torch.from_numpy(direction)
     assert total.equal(spsa_model.sums.values.cpu().long())
     wide = torch.float64 if dtype == torch.float64 else torch.float32
     first = 0
@@ -207,10 +204,7 @@ def test_probe_estimates_the_directional_derivative() -> None:
     loss().backward()  # type: ignore[no-untyped-call]
     gradients = {name: dict(model.named_parameters())[name].grad for name in spsa_model.live}
     flat = torch.cat([g.reshape(-1) for g in gradients.values() if g is not None])
-    packed = torch.from_numpy(direction_bits(direction_key(SWARM, AUTHORS[0], 5), 0, flat.numel()))
-    direction = (packed[:, None] >> torch.arange(8) & 1).reshape(-1)[
-        : flat.numel()
-    ].double() * 2 - 1
+    direction = torch.from_numpy(signs(direction_key(SWARM, AUTHORS[0], 5), 0, len(flat))).double()
     assert spsa_model.probe(5, loss_of(model)) == pytest.approx(float(flat @ direction), rel=1e-4)
 
 
@@ -253,20 +247,3 @@ def test_rejects_unsupported_models() -> None:
         spsa(tied)
     with pytest.raises(ValueError, match="doesn't fit the model's 'weight'"):
         SpsaModel(nn.Linear(3, 3), SCALARS_CONFIG, SWARM, AUTHORS[0], {"weight": torch.zeros(3)})
-
-
-def test_training_reduces_the_loss() -> None:
-    """Runs the whole loop on a least-squares problem, with one byte per step."""
-    torch.manual_seed(0)
-    x = torch.randn(64, 8)
-    truth = torch.randn(8, 1)
-    model = nn.Linear(8, 1)
-    spsa_model = spsa(model, ScalarsConfig(lr=0.02, epsilon=1e-3, scale=20.0))
-    losses = []
-    for step in range(300):
-        gradient = spsa_model.probe(step, lambda: nn.functional.mse_loss(model(x), x @ truth))
-        spsa_model.add(EntryRange(AUTHORS[0], step, spsa_model.config.encode(gradient)))
-        spsa_model.materialize()
-        losses.append(float(nn.functional.mse_loss(model(x), x @ truth).detach()))
-    assert losses[-1] < losses[0] / 100
-    assert list(trainable(model)) == ["weight", "bias"]

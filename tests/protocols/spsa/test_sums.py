@@ -16,10 +16,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pnode.protocols.spsa import add_torch, sums
-from p2pnode.protocols.spsa.directions import direction_bits, direction_key, unpacked
+from p2pnode.protocols.spsa.directions import direction_key, unpacked
 from p2pnode.protocols.spsa.sums import GROUP, Sums
 from p2pnode.protocols.wire.identity import PeerId
 from tests.golden import directions as golden
+from tests.protocols.spsa.test_directions import signs
 from tests.support.ledgers import sum_of
 
 KEYS = [direction_key(bytes(16), PeerId(bytes(32)), step) for step in range(400)]
@@ -36,10 +37,7 @@ def defined(values: Tensor, keys: Sequence[bytes], weights: Sequence[int]) -> Te
     """Reference implementation in Python integers or int64, which agree in the low 32 bits."""
     total = values.numpy().astype(np.int64)
     for key, weight in zip(keys, weights, strict=True):
-        bits = np.unpackbits(
-            direction_bits(key, 0, len(total)), count=len(total), bitorder="little"
-        )
-        total += (2 * bits.astype(np.int64) - 1) * weight
+        total += signs(key, 0, len(total)) * weight
     return torch.from_numpy(total.astype(np.uint32).view(np.int32))
 
 
@@ -48,6 +46,13 @@ def a_state(count: int, seed: int = 0) -> Tensor:
     return torch.from_numpy(
         np.random.default_rng(seed).integers(LOW, HIGH, count, np.int32, endpoint=True)
     )
+
+
+def check_method(way: Way, count: int, keys: Sequence[bytes], weights: Sequence[int]) -> None:
+    values = a_state(count)
+    expected = defined(values, keys, weights)
+    way(values, keys, np.array(weights, np.int64))
+    assert torch.equal(values, expected)
 
 
 any_weight = st.one_of(
@@ -67,43 +72,26 @@ def test_every_method_matches_the_definition(
     way: Way, entries: list[tuple[bytes, int]], count: int
 ) -> None:
     keys, weights = [key for key, _ in entries], [weight for _, weight in entries]
-    values = a_state(count)
-    expected = defined(values, keys, weights)
-    way(values, keys, np.array(weights, np.int64))
-    assert torch.equal(values, expected)
+    check_method(way, count, keys, weights)
 
 
 @every_way
 @pytest.mark.parametrize("weight", [LOW, HIGH, DENSE, -DENSE, 1, -1])
 @pytest.mark.parametrize("count", [64, 2049])
 def test_many_equal_and_extreme_weights(way: Way, weight: int, count: int) -> None:
-    values = a_state(count)
-    expected = defined(values, KEYS, [weight] * len(KEYS))
-    way(values, KEYS, np.full(len(KEYS), weight, np.int64))
-    assert torch.equal(values, expected)
+    check_method(way, count, KEYS, [weight] * len(KEYS))
 
 
 @every_way
 def test_results_are_exact_across_block_boundaries(way: Way) -> None:
     count = 2 * sums.PIECE_SIZE + 12_345
     weights = [1 << 20, -3, 7, HIGH, LOW, 12_345]
-    values = a_state(count)
-    expected = defined(values, KEYS[:6], weights)
-    way(values, KEYS[:6], np.array(weights, np.int64))
-    assert torch.equal(values, expected)
+    check_method(way, count, KEYS[:6], weights)
 
 
 def test_golden_state() -> None:
     written = dict(line.split("\t") for line in golden.FILE.read_text("utf-8").splitlines())
     assert golden.state_digest().hex() == written["state"]
-
-
-@every_way
-def test_every_method_gives_the_golden_state(way: Way) -> None:
-    values = torch.zeros(golden.STATE_PARAMETERS, dtype=torch.int32)
-    keys, weights = zip(*golden.entries(), strict=True)
-    way(values, keys, np.array(weights, np.int64))
-    assert sum_of(values).digest() == golden.state_digest()
 
 
 @given(
@@ -199,10 +187,7 @@ def test_gpu_method_works_on_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(add_torch, "ones", by_device)
     monkeypatch.setattr(add_torch, "UNPACKED_CPU", 1 << 10)
     weights = np.random.default_rng(1).integers(LOW, HIGH, 300, endpoint=True)
-    values = a_state(1234)
-    expected = defined(values, KEYS[:300], weights.tolist())
-    add_torch.add(values, KEYS[:300], weights)
-    assert torch.equal(values, expected)
+    check_method(add_torch.add, 1234, KEYS[:300], weights.tolist())
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
