@@ -9,11 +9,10 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.gossip.local_model import PENALTY_BAD_MODEL
-from p2pnode.protocols.gossip.offers import PENALTY_BAD_OFFER
 from p2pnode.protocols.gossip.versions import PENALTY_EQUIVOCATED
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Gone, RecordKind, Records, Want
-from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
+from tests.protocols.gossip.test_authors import merged
 from tests.support.core import (
     Bench,
     ban,
@@ -26,12 +25,8 @@ from tests.support.core import (
 # --- penalties ------------------------------------------------------------------------------------
 
 
-def test_forged_offer_oversized_offer_and_invalid_model_are_penalized() -> None:
-    bench = bench_with(1, 2, 3)
-    bench.say(1, replace(offer_of(1, 1), signature=bytes(64)))
-    assert bench.score(1) == PENALTY_SIGNATURE
-    bench.say(2, offer_of(2, 1, size=1001))
-    assert bench.score(2) == PENALTY_BAD_OFFER
+def test_invalid_model_is_penalized_and_not_served() -> None:
+    bench = bench_with(2, 3)
     bench.deliver(3)
     bench.train("mine")
     digest = digest_of((3, 1))
@@ -85,10 +80,6 @@ def test_equivocation_is_detected_at_every_fetch_stage(stage: str) -> None:
         bench.do(ev.Merged(digest_of("m"), 1000, True, (digest_of("one"),)))
     seen = bench.status
     assert bench.gossip.models_ready == seen.parked == 0
-    assert digest_of("two") not in {
-        i.digest for m in Bench.of(fx.Merge, bench.round("more")) for i in m.inputs
-    }
+    assert digest_of("two") not in merged(bench.round("more"))
     if stage in ("known", "fetching", "parked"):
-        assert digest_of("one") not in {
-            i.digest for m in Bench.of(fx.Merge, bench.all) for i in m.inputs
-        }
+        assert digest_of("one") not in merged(bench.all)

@@ -303,12 +303,8 @@ def test_rejected_merge_changes_nothing() -> None:
     assert merges(bench.train("a"))
     effects = bench.do(ev.Merged(digest_of("a"), SIZE, False, ()))
     seen = bench.core.status(0)
-    assert (seen.digest, seen.age, bench.gossip.merges, bench.gossip.merges_refused) == (
-        digest_of("a"),
-        20,
-        0,
-        1,
-    )
+    assert (seen.digest, seen.age) == (digest_of("a"), 20)
+    assert (bench.gossip.merges, bench.gossip.merges_refused) == (0, 1)
     assert [d.digest for d in Bench.of(fx.Discard, effects)] == [digest_of((1, 1))]
     assert Bench.of(fx.TrainModel, effects), "training continues"
 

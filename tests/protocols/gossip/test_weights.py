@@ -26,22 +26,13 @@ ages = st.integers(0, 1 << 48)
 LIE = 1 << 48
 
 
-def share(
-    own: int, *received: int, usual: int | None = None, self_weight: float | None = None
-) -> float:
+def share(own: int, *received: int, usual: int | None = None) -> float:
     """Return the local model's share in a merge.
 
     `usual` is the median age that peers claim. It defaults to the median of `received`.
     """
     median_age = claims_of(*received).median(own) if usual is None else usual
-    local_weight, weights = merge_weights(
-        own,
-        received,
-        median_age,
-        own,
-        own_share_min=SHARE,
-        self_weight=self_weight,
-    )
+    local_weight, weights = merge_weights(own, received, median_age, own, own_share_min=SHARE)
     return local_weight / (local_weight + math.fsum(weights))
 
 
@@ -87,10 +78,6 @@ def test_inflated_local_age_does_not_suppress_honest_models() -> None:
     assert found == (1, [1, 1, 0.1])
     _, [newcomer] = merge_weights(100_000, [10], 100_000, 20, own_share_min=SHARE)
     assert newcomer == 10 / NEWCOMER_AGE, "a fresh model does not spoil a newly adopted old model"
-
-
-def test_fixed_share_ignores_ages() -> None:
-    assert share(500, 10_000, 3, self_weight=0.5) == pytest.approx(0.5)
 
 
 def test_merged_age_follows_the_median_claim() -> None:

@@ -481,18 +481,6 @@ def test_unneeded_models_leave_room_for_the_base_model() -> None:
     check_tables(bench.core)
 
 
-@pytest.mark.parametrize("count", [1, 2])
-def test_round_count_follows_cycle_s(count: int) -> None:
-    modes = (ModestSettings(trainers=4, cycle_s=20.0),)
-    swarm = fake_swarm(count, modes=modes)
-    swarm.run(190)
-    for core in swarm.cores.values():
-        mode = core.mode(ModestMode)
-        assert mode.current_round is not None
-        assert 7 <= mode.current_round.round.number <= 11
-        assert mode.status().participation.trained <= 12  # type: ignore[union-attr]
-
-
 @pytest.mark.long
 def test_long_isolated_node_joins_the_swarms_rounds() -> None:
     modes = (ModestSettings(trainers=4),)

@@ -65,6 +65,11 @@ def rounds(swarm: Swarm, numbers: Iterable[int] = ()) -> list[int]:
     return [status(swarm, node.number).round for node in swarm.select(numbers)]
 
 
+def finish_round(swarm: Swarm, number: int) -> None:
+    while max(rounds(swarm)) == number:
+        swarm.run(0.05)
+
+
 def aggregator(swarm: Swarm) -> int:
     """Wait until a node aggregates, and return it."""
     for _ in range(100):
@@ -82,23 +87,11 @@ def test_sampling_is_uniform_even_for_a_chosen_key() -> None:
     """A key that ranks first in one round has a uniform rank in the next."""
     models = [digest_of(("model", number), 8) for number in range(300)]
     peers = [identity(number).peer for number in range(20)]
-    drawn = {
-        peer: sum(sample_position(peer, model) < NUM_POSITIONS // 4 for model in models)
-        for peer in peers
-    }
-    assert all(45 < many < 105 for many in drawn.values()), drawn
-    ground = min(
-        (Random(seed).randbytes(32) for seed in range(2000)),
-        key=lambda key: sample_position(PeerId(key), models[0]),
-    )
-    assert sample_position(PeerId(ground), models[0]) < NUM_POSITIONS // 500, (
-        "the key was chosen for this round"
-    )
-    assert (
-        45
-        < sum(sample_position(PeerId(ground), model) < NUM_POSITIONS // 4 for model in models)
-        < 105
-    ), "the key has no advantage in other rounds"
+    keys = [PeerId(Random(seed).randbytes(32)) for seed in range(2000)]
+    chosen = min(keys, key=lambda key: sample_position(key, models[0]))
+    assert sample_position(chosen, models[0]) < NUM_POSITIONS // 500
+    for peer in (*peers, chosen):
+        assert 45 < sum(sample_position(peer, model) < NUM_POSITIONS // 4 for model in models) < 105
 
 
 def test_share_converges_to_the_target_sample_size() -> None:
@@ -210,9 +203,7 @@ def in_a_new_round(cycle_s: float) -> tuple[Swarm, float]:
     """Return twelve nodes that have just begun a round, and the start time."""
     swarm = make_swarm(12, cycle_s=cycle_s)
     swarm.run(2.5 * cycle_s)
-    before = max(rounds(swarm))
-    while max(rounds(swarm)) == before:
-        swarm.run(0.05)
+    finish_round(swarm, max(rounds(swarm)))
     return swarm, swarm.now
 
 
@@ -235,8 +226,7 @@ def test_restarted_round_keeps_its_schedule(announced: bool) -> None:
     if announced:
         swarm.run(0.015)  # The result is announced, but not fetched yet.
     swarm.frozen.add(dead)
-    while max(rounds(swarm)) == number:
-        swarm.run(0.05)
+    finish_round(swarm, number)
     assert swarm.now - began < cycle_s + LAPTOP.answer_s
 
 
@@ -251,8 +241,7 @@ def test_result_survives_aggregator_and_first_successor() -> None:
     assert mode.current_round.result is not None
     first = successors(mode.current_round.result, mode.current_round.inputs)[0]
     swarm.frozen |= {dead, swarm.numbers[first]}
-    while max(rounds(swarm)) == number:
-        swarm.run(0.05)
+    finish_round(swarm, number)
     assert swarm.now - began < cycle_s + 2 * LAPTOP.answer_s
 
 
@@ -349,9 +338,7 @@ def test_node_that_joins_between_rounds_catches_up() -> None:
     swarm.run(cycle_s)
     swarm.stop(1)
     swarm.run(2 * cycle_s)
-    before = max(rounds(swarm))
-    while max(rounds(swarm)) == before:
-        swarm.run(0.05)
+    finish_round(swarm, max(rounds(swarm)))
     swarm.run(0.4 * cycle_s)
     swarm.start(1, sequence=1000)
     swarm.run(6 * cycle_s)
@@ -374,7 +361,8 @@ def test_rounds_start_no_faster_than_cycle_s(count: int, cycle_s: float) -> None
     swarm = make_swarm(count, cycle_s=cycle_s)
     swarm.run(5 * cycle_s)
     newest = max(rounds(swarm))
-    assert 4 <= newest <= 6
+    assert 4 <= min(rounds(swarm)) <= newest <= 6
+    assert all(status(swarm, number).trained <= newest + 1 for number in swarm.cores)
 
 
 # --- messages from peers --------------------------------------------------------------------------
