@@ -36,6 +36,7 @@ ERRORS_MAX = {
     "int4": 0.51 / 7 + 2**-9,
 }
 examples = settings(deadline=None, max_examples=12)
+Drawn = tuple[Schema, dict[str, Tensor]]
 LINEAR = schema_of(nn.Linear(3, 2)), state_of(nn.Linear(3, 2))
 
 
@@ -58,9 +59,7 @@ def received(encoding: Encoding, schema: Schema, data: bytes) -> dict[str, Tenso
 @each_encoding
 @examples
 @given(models())
-def test_round_trip_stays_within_the_error_bound(
-    encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]]
-) -> None:
+def test_round_trip_stays_within_the_error_bound(encoding: Encoding, drawn: Drawn) -> None:
     schema, model = drawn
     there = received(encoding, schema, sent(encoding, schema, model))
     assert there is not None
@@ -83,9 +82,7 @@ def test_round_trip_stays_within_the_error_bound(
 @each_encoding
 @examples
 @given(models())
-def test_encoding_is_deterministic_and_within_size_max(
-    encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]]
-) -> None:
+def test_encoding_is_deterministic_and_within_size_max(encoding: Encoding, drawn: Drawn) -> None:
     schema, model = drawn
     data = sent(encoding, schema, model)
     assert len(data) <= encoding.size_max(schema)
@@ -97,9 +94,7 @@ def test_encoding_is_deterministic_and_within_size_max(
 @each_encoding
 @examples
 @given(models())
-def test_inputs_are_not_modified(
-    encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]]
-) -> None:
+def test_inputs_are_not_modified(encoding: Encoding, drawn: Drawn) -> None:
     schema, model = drawn
     before = {name: value.clone() for name, value in model.items()}
     data = sent(encoding, schema, model)
@@ -114,7 +109,7 @@ def test_inputs_are_not_modified(
 @examples
 @given(models(), st.data())
 def test_truncated_or_extended_data_is_refused(
-    encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]], data: st.DataObject
+    encoding: Encoding, drawn: Drawn, data: st.DataObject
 ) -> None:
     schema, model = drawn
     whole = sent(encoding, schema, model)
@@ -128,7 +123,7 @@ def test_truncated_or_extended_data_is_refused(
 @examples
 @given(models(), st.data())
 def test_damaged_data_is_refused_or_decodes(
-    encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]], data: st.DataObject
+    encoding: Encoding, drawn: Drawn, data: st.DataObject
 ) -> None:
     """The decoded values may be arbitrary; they are checked before a merge."""
     schema, model = drawn
@@ -173,15 +168,10 @@ def test_a_model_of_another_schema_is_refused(encoding: Encoding) -> None:
 @each_encoding
 def test_memory_layout_does_not_affect_the_bytes(encoding: Encoding) -> None:
     module = nn.Conv2d(3, 4, 5)
-    strange = {
-        name: nn.Parameter(value).to(memory_format=torch.channels_last)
-        if value.ndim == 4
-        else value
-        for name, value in state_of(module).items()
-    }
-    assert sent(encoding, schema_of(module), strange) == sent(
-        encoding, schema_of(module), state_of(module)
-    )
+    schema = schema_of(module)
+    state = state_of(module)
+    weight = module.weight.to(memory_format=torch.channels_last)
+    assert sent(encoding, schema, state | {"weight": weight}) == sent(encoding, schema, state)
 
 
 @pytest.mark.parametrize("name", ["bf16", "int8", "int4"])

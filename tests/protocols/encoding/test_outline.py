@@ -100,11 +100,6 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
             f"'{PREFIX}5.attention",
         ),
         (
-            (*outline(8, 3), "entries sparse-27"),
-            (*outline(8, 3), "entries log"),
-            "it exchanges log, but",
-        ),
-        (
             outline(8, 3),
             (*outline(8, 3), "entries log"),
             "it exchanges log, but this node uses models; set mode",

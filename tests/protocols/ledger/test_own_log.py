@@ -34,12 +34,8 @@ def test_unsigned_entries_are_invisible_to_peers() -> None:
     codes = codes_of(1, 0, 2500)
     local_log = ledger.own_log
     ledger.append_own(codes)
-    assert (ledger.next_position, ledger.unpublished, ledger.entries, ledger.logs) == (
-        2500,
-        2500,
-        0,
-        {},
-    )
+    assert (ledger.next_position, ledger.unpublished, ledger.entries) == (2500, 2500, 0)
+    assert ledger.logs == {}
     assert ledger.digest == ledger_of().digest
     assert ledger.batches_from(local_log, 0, FULL) == ()
     assert decoded(ledger.ranges_after({})) == (EntryRange(local_log, 0, codes),)

@@ -16,12 +16,11 @@ from p2pnode.protocols.transfer.blob_server import (
     blob_frames,
 )
 from p2pnode.protocols.wire.limits import LAPTOP, OWN_MODELS_KEPT
-from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree, chunk_count
+from p2pnode.protocols.wire.merkle import chunk_count
 from p2pnode.protocols.wire.messages import Gone, Want
-from tests.support.core import Bench, bench_with, blob, digest_of, identity
+from tests.support.core import Bench, bench_with, digest_of, identity
+from tests.support.transfers import BIG, CHUNKS, DATA, DIGEST, TREE
 
-CHUNKS = 6
-BIG = (CHUNKS - 1) * CHUNK_BYTES + 100
 A = identity(1).peer
 
 
@@ -34,35 +33,33 @@ def serving() -> Bench:
 
 def test_wants_are_answered_within_bounds() -> None:
     bench = serving()
-    digest = digest_of("big", BIG)
-    assert bench.say(1, Want(digest, 2, 4)) == [fx.SendBlob(A, digest, 2, 4)]
+    assert bench.say(1, Want(DIGEST, 2, 4)) == [fx.SendBlob(A, DIGEST, 2, 4)]
     bench.say(1, Want(digest_of("unknown"), 0, 1))
     assert bench.said(1) == [Gone(digest_of("unknown"))]
     assert bench.score(1) == 0
     for number, (first, count) in enumerate(
         [(0, 0), (0, CHUNKS + 1), (CHUNKS, 1), ((1 << 32) - 1, (1 << 32) - 1)]
     ):
-        assert not Bench.of(fx.SendBlob, bench.say(1, Want(digest, first, count)))
+        assert not Bench.of(fx.SendBlob, bench.say(1, Want(DIGEST, first, count)))
         assert bench.score(1) == (number + 1) * PENALTY_BAD_WANT
 
 
 def test_serving_quota_survives_reconnects() -> None:
     bench = serving()
-    digest = digest_of("big", BIG)
     served = 0
     for attempt in range(40):
         if A not in bench.core._links:
             bench.open(1)
-        for effect in bench.say(1, Want(digest, 0, CHUNKS)):
+        for effect in bench.say(1, Want(DIGEST, 0, CHUNKS)):
             served += effect.count if isinstance(effect, fx.SendBlob) else 0
         if attempt % 2:
             bench.down(1)
     assert served == CHUNKS * LAPTOP.serve_factor_max
     assert bench.score(1) == 0, "a board with an old disk asks again at each start"
-    assert Bench.of(fx.SendBlob, bench.say(2, Want(digest, 0, CHUNKS))), "others are served"
+    assert Bench.of(fx.SendBlob, bench.say(2, Want(DIGEST, 0, CHUNKS))), "others are served"
     if A not in bench.core._links:
         bench.open(1)
-    assert Bench.of(fx.SendBlob, bench.say(1, Want(digest, 0, CHUNKS), after=SERVE_AGAIN_S)), (
+    assert Bench.of(fx.SendBlob, bench.say(1, Want(DIGEST, 0, CHUNKS), after=SERVE_AGAIN_S)), (
         "this peer is served again later"
     )
 
@@ -72,7 +69,7 @@ def test_fast_reader_is_exempt_from_the_rate_limit_but_useless_wants_are_not() -
     bench = bench_with(1, 2, size=BIG, limits=limits)
     bench.round("big", BIG)
     for index in [*range(CHUNKS)] * LAPTOP.serve_factor_max:
-        bench.say(1, Want(digest_of("big", BIG), index, 1))
+        bench.say(1, Want(DIGEST, index, 1))
     assert bench.score(1) == 0
     for _ in range(8):
         bench.say(2, Want(digest_of("unknown"), 0, 1))
@@ -89,29 +86,27 @@ def test_rounds_stay_within_peers_rate_limits() -> None:
 
 def test_old_models_are_served_while_being_read() -> None:
     bench = serving()
-    digest = digest_of("big", BIG)
     for number in range(OWN_MODELS_KEPT + 2):
         bench.round(number, BIG)
-        assert Bench.of(fx.SendBlob, bench.say(2, Want(digest, number, 1))), (
+        assert Bench.of(fx.SendBlob, bench.say(2, Want(DIGEST, number, 1))), (
             "a reader that is slower than our rounds"
         )
     bench.tick(LAPTOP.chunk_gap_s_max)
     bench.round("after a while", BIG)
-    assert fx.Discard(digest) in bench.all
-    bench.say(2, Want(digest, 5, 1))
-    assert bench.said(2) == [Gone(digest)]
+    assert fx.Discard(DIGEST) in bench.all
+    bench.say(2, Want(DIGEST, 5, 1))
+    assert bench.said(2) == [Gone(DIGEST)]
 
 
 def test_large_request_stays_served_on_a_slow_link() -> None:
     """The reader requests more only after half has arrived, while many new models are published."""
     bench = serving()
-    digest = digest_of("big", BIG)
-    bench.say(2, Want(digest, 0, CHUNKS - 1))
+    bench.say(2, Want(DIGEST, 0, CHUNKS - 1))
     for number in range(3 * LAPTOP.serve_models_max):
         bench.round(number, BIG)
         bench.tick(4.0)
-    assert fx.Discard(digest) not in bench.all
-    assert Bench.of(fx.SendBlob, bench.say(2, Want(digest, CHUNKS - 1, 1)))
+    assert fx.Discard(DIGEST) not in bench.all
+    assert Bench.of(fx.SendBlob, bench.say(2, Want(DIGEST, CHUNKS - 1, 1)))
 
 
 def test_unread_models_are_eventually_dropped() -> None:
@@ -131,26 +126,24 @@ def test_full_server_drops_unread_models_first() -> None:
     bench.round("big", BIG)
     for number in range(3 * LAPTOP.serve_models_max):
         bench.round(number, BIG)
-        assert Bench.of(fx.SendBlob, bench.say(1, Want(digest_of("big", BIG), 0, 1), after=1.0))
+        assert Bench.of(fx.SendBlob, bench.say(1, Want(DIGEST, 0, 1), after=1.0))
 
 
 def test_frames_of_a_blob_stop_at_its_end() -> None:
-    data = blob("big", BIG)
-    frames = list(blob_frames(digest_of("big", BIG), data, Tree.of(data), 4, 100))
+    frames = list(blob_frames(DIGEST, DATA, TREE, 4, 100))
     assert len(frames) == chunk_count(BIG) - 4
 
 
 def test_blob_is_discarded_with_its_last_reference() -> None:
     holdings = BlobRefs()
     turn = Turn(0.0)
-    digest = digest_of("x")
-    holdings.keep(digest)
-    holdings.keep(digest)
-    holdings.release(digest, turn)
+    holdings.keep(DIGEST)
+    holdings.keep(DIGEST)
+    holdings.release(DIGEST, turn)
     assert not turn.effects
-    assert digest in holdings
-    holdings.release(digest, turn)
-    assert turn.effects == [fx.Discard(digest)]
+    assert DIGEST in holdings
+    holdings.release(DIGEST, turn)
+    assert turn.effects == [fx.Discard(DIGEST)]
     assert len(holdings) == 0
     with pytest.raises(KeyError):
-        holdings.release(digest, turn)
+        holdings.release(DIGEST, turn)

@@ -24,7 +24,7 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree, leaf
 from p2pnode.protocols.wire.messages import Chunk, Gone, Have, SignedOffer, Want
-from tests.support.core import Bench, digest_of, identity, offer_of
+from tests.support.core import Bench, bench_with, digest_of, identity, offer_of
 from tests.support.transfers import BIG, CHUNKS, DIGEST, asked, chunk, fetching, pass_time, send
 
 # --- parked ---------------------------------------------------------------------------------------
@@ -74,11 +74,7 @@ def test_single_chunk_model_is_refetched_instead_of_parked() -> None:
 @pytest.mark.parametrize("how", ["gone", "wrong"])
 def test_fetch_without_chunks_is_not_parked(how: str) -> None:
     bench = fetching(1)
-    match how:
-        case "gone":
-            bench.say(1, Gone(DIGEST))
-        case _:
-            bench.say(1, chunk(1, data=bytes(CHUNK_BYTES)))
+    bench.say(1, Gone(DIGEST) if how == "gone" else chunk(1, data=bytes(CHUNK_BYTES)))
     assert fx.Discard(DIGEST) in bench.last
     assert fx.ReportKind.TRANSFER_FAILED in [r.kind for r in Bench.of(fx.Report, bench.last)]
     seen = bench.core.status(0)
@@ -148,14 +144,18 @@ def test_two_partial_models_of_one_author_finish_in_turn() -> None:
     ]
 
 
-def test_parked_fetches_count_toward_the_byte_limit_and_are_evicted_oldest_first() -> None:
-    bench = Bench(size=BIG, limits=replace(LAPTOP, fetch_bytes_max=3 * BIG))
-    bench.tick()
-    for number in (1, 2):
+def with_parked_fetches(*authors: int, **limits: float) -> Bench:
+    bench = bench_with(size=BIG, limits=replace(LAPTOP, **limits))
+    for number in authors:
         bench.befriend(number)
         bench.say(number, offer_of(number, 1, size=BIG))
         bench.chunk(number, (number, 1), 0, BIG)
         bench.down(number)
+    return bench
+
+
+def test_parked_fetches_count_toward_the_byte_limit_and_are_evicted_oldest_first() -> None:
+    bench = with_parked_fetches(1, 2, fetch_bytes_max=3 * BIG)
     bench.befriend(3, 4)
     bench.say(3, offer_of(3, 1, size=BIG))
     seen = bench.status
@@ -179,13 +179,7 @@ def test_parked_fetches_count_toward_the_byte_limit_and_are_evicted_oldest_first
 
 
 def test_parked_fetches_are_bounded_and_expire() -> None:
-    bench = Bench(size=BIG, limits=replace(LAPTOP, parked_fetches_max=2, model_age_s_max=600.0))
-    bench.tick()
-    for number in (1, 2, 3):
-        bench.befriend(number)
-        bench.say(number, offer_of(number, 1, size=BIG))
-        bench.chunk(number, (number, 1), 0, BIG)
-        bench.down(number)
+    bench = with_parked_fetches(1, 2, 3, parked_fetches_max=2, model_age_s_max=600.0)
     assert [d.digest for d in Bench.of(fx.Discard, bench.all)] == [digest_of((1, 1), BIG)]
     assert bench.core.deadline < float("inf")
     bench.wait(601.0)

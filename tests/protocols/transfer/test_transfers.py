@@ -211,11 +211,8 @@ def test_sources_share_one_fetch_without_duplicate_requests() -> None:
     bench = fetching(1, 2, 3, window=4)
     assert [asked(bench, number, bench.all) for number in (1, 2, 3)] == [[0, 1, 2, 3], [4], [5]]
     (fetch,) = bench.status.fetching
-    assert (fetch.chunks, fetch.chunks_total, tuple(map(peer_from_text, fetch.sources))) == (
-        0,
-        CHUNKS,
-        tuple(identity(n).peer for n in (1, 2, 3)),
-    )
+    assert (fetch.chunks, fetch.chunks_total) == (0, CHUNKS)
+    assert list(map(peer_from_text, fetch.sources)) == [identity(n).peer for n in (1, 2, 3)]
     for number, index in ((3, 5), (1, 1), (2, 4), (1, 0), (1, 3), (1, 2)):
         assert send(bench, number, index)
     assert bench.gossip.models_ready == 1

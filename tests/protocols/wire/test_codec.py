@@ -48,6 +48,10 @@ def outcome(data: bytes) -> m.Message | RemoteError:
 # --- golden ---------------------------------------------------------------------------------------
 
 
+def golden_messages(kind: type[m.Message]) -> list[m.Message]:
+    return [message for message in map(outcome, lines().values()) if isinstance(message, kind)]
+
+
 def test_golden_frames_encode_and_decode() -> None:
     written = lines()
     made = golden.frames()
@@ -59,14 +63,8 @@ def test_golden_frames_encode_and_decode() -> None:
 
 
 def test_golden_offers_are_signed() -> None:
-    offers = [
-        message for message in map(outcome, lines().values()) if isinstance(message, m.SignedOffer)
-    ]
-    brought = [
-        message
-        for message in map(outcome, lines().values())
-        if isinstance(message, m.ForwardedOffer)
-    ]
+    offers = golden_messages(m.SignedOffer)
+    brought = golden_messages(m.ForwardedOffer)
     assert (len(offers), len(brought)) == (len(golden.UINTS), 2)
     offers += [contribution.signed for contribution in brought]
     for offer in offers:
@@ -76,9 +74,7 @@ def test_golden_offers_are_signed() -> None:
 
 
 def test_golden_records_are_signed_by_their_makers_for_one_swarm_and_kind() -> None:
-    found = [
-        message for message in map(outcome, lines().values()) if isinstance(message, m.Records)
-    ]
+    found = golden_messages(m.Records)
     signed = {(message.kind, record) for message in found for record in message.records}
     assert Counter(kind.name for kind, _ in signed) == {
         "PRESENCE": 3,
@@ -120,17 +116,11 @@ def test_the_largest_honest_frames_fit() -> None:
 def test_hand_made_malformed_frames_are_refused() -> None:
     frames = corpus.malformed()
     assert len(frames) >= 500
-    assert [
-        name for name, data in frames.items() if not isinstance(outcome(data), RemoteError)
-    ] == []
-    assert all(
-        error.penalty > 0
-        for error in map(outcome, frames.values())
-        if isinstance(error, RemoteError)
-    )
-    assert max(len(str(outcome(data))) for data in frames.values()) < 200, (
-        "reasons are one short sentence"
-    )
+    for name, data in frames.items():
+        error = outcome(data)
+        assert isinstance(error, RemoteError), name
+        assert error.penalty > 0, name
+        assert len(str(error)) < 200, name
 
 
 @pytest.mark.realtime

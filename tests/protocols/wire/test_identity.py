@@ -96,13 +96,9 @@ def test_peer_id_text_round_trips(raw: bytes) -> None:
         peer_text(KEY.peer) + "1",
         "1" + peer_text(KEY.peer),
         peer_text(KEY.peer) + "\n",
+        pytest.param("z" * 1_000_000, id="too long to decode quickly"),
     ],
 )
 def test_invalid_peer_id_texts_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="peer id"):
         peer_from_text(text)
-
-
-def test_long_peer_id_text_is_rejected_quickly() -> None:
-    with pytest.raises(ValueError, match="peer id"):
-        peer_from_text("z" * 1_000_000)
