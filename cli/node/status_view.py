@@ -213,7 +213,7 @@ def _format_model(status: NodeStatus) -> str:
 
 def _explain_missing_score(status: NodeStatus) -> str:
     if status.is_custom_loop:
-        return "no score reported; see the program's output"
+        return "no score reported; a script can add one to the dict of swarm.shared()"
     if status.evaluated_s is None:
         return "not evaluated yet"
     return "no test data, or no finite score"
@@ -374,7 +374,7 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
     elif status.drift is Drift.UNCORRECTED:
         yield (
             "drift",
-            "not corrected: needs SGD/Adam/RMSprop, frozen BatchNorm, no GAN, both of a pair",
+            "data differ; not corrected, which needs SGD, Adam or RMSprop, and frozen BatchNorm",
         )
 
 

@@ -28,7 +28,7 @@ REPORTS_PER_PLAN_MIN = 400
 COMPARISONS_MAX = 12
 FIRST_PAUSE_S = 0.015
 _NO_RESULT = MeanReturned(values=(), callers=1, is_unanimous=True, unmatched=())
-_COPY_BEST = "if the script keeps its best weights, copy that file from another member"
+_COPY_BEST = "if the script saves its best weights now, copy that file from another member"
 RESULT_REPEATED = (
     "mean() returns what the members got at this step before, but the model may have other weights "
     f"by now; {_COPY_BEST}"

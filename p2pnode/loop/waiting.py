@@ -220,7 +220,8 @@ class _WaitLine:
             return ""
         step_s = (now - first_at) / (last.steps - first_steps)
         if cause is HoldupCause.CATCHING_UP:
-            return f", for about {format_duration(step_s * (last.wait.first_step - last.steps))}"
+            left_s = step_s * (last.wait.first_step - last.steps)
+            return f"; the wait ends in about {format_duration(left_s)}"
         if cause in (HoldupCause.IN_TRANSIT, HoldupCause.SLOWER):
             return f"; the run ends in about {format_duration(step_s * (last.plan - last.steps))}"
         return ""

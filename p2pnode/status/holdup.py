@@ -86,6 +86,8 @@ def find_holdup(progress: SwarmProgress, directory: Path, now: float) -> Holdup 
         message += f"; the patience ends in {format_duration(left_s)}"
     if cause is HoldupCause.SILENT and _may_have_ended(members, progress):
         remedy = f"the run may have ended: {GET_FINAL_MODEL}; or {remedy}"
+    elif cause is HoldupCause.SILENT and not _wait_of(last).is_released:
+        remedy = f"start it again, or {remedy}"
     return Holdup(cause=cause, member=last.id, message=message, remedy=remedy)
 
 
@@ -96,7 +98,7 @@ def _wait_of(member: MemberProgress) -> Wait:
 
 def _find_cause(member: MemberProgress, progress: SwarmProgress, now: float) -> HoldupCause:
     wait = _wait_of(member)
-    if wait.silent_since is not None:
+    if wait.silent_since is not None or progress.absent_at.get(member.id, math.inf) <= now:
         return HoldupCause.REFUSED if member.id in progress.refused else HoldupCause.SILENT
     if wait.restarts >= CRASH_LOOP_RESTARTS:
         return HoldupCause.RESTARTING
@@ -115,6 +117,8 @@ def _describe(member: MemberProgress, cause: HoldupCause, now: float) -> str:
     match cause:
         case HoldupCause.REFUSED:
             return f"was refused {silence} ago"
+        case HoldupCause.SILENT if wait.silent_since is None:
+            return f"is absent, at {step}"
         case HoldupCause.SILENT if not wait.is_heard:
             return f"has not answered since this member's start, {silence} ago"
         case HoldupCause.SILENT if member.has_left:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -30,6 +30,7 @@ class SwarmProgress:
         members: This member, and those that have reported any progress.
         online: The ids of the members that are connected, or whose updates are arriving.
         recent: The ids of the members that have reported, and are neither suspected nor gone.
+        absent_at: By id, the monotonic time from which a suspected member counts as absent.
         ledger: The state of this member's ledger, or None if it has none.
         refused: The ids of the members whose setup was refused.
         quorum: See `ProgressStatus`, also for `present`.
@@ -42,6 +43,7 @@ class SwarmProgress:
     ledger: LedgerStatus | None
     is_paused: bool
     refused: tuple[str, ...] = ()
+    absent_at: dict[str, float] = field(default_factory=dict)
     quorum: int = 0
     present: int = 0
 
@@ -63,12 +65,12 @@ def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) 
     online = {link.peer_id for link in core.peers if link.active}
     if online and ledger is not None:
         online.update(ledger.publishers)
+    absent_at = {peer_text(each.peer): each.absent_at for each in reports_of(core)}
     return SwarmProgress(
         members=members_of(core),
         online=tuple(sorted(online - {own_id})),
-        recent=tuple(
-            peer_text(each.peer) for each in reports_of(core) if each.absent_at == math.inf
-        ),
+        recent=tuple(peer for peer, at in absent_at.items() if at == math.inf),
+        absent_at={peer: at for peer, at in absent_at.items() if math.isfinite(at)},
         ledger=ledger,
         is_paused=is_paused,
         refused=tuple(member.id for member in (core.of(SetupStatus) or SetupStatus()).refused),

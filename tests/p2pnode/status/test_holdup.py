@@ -31,6 +31,7 @@ def waiting(**changes: Any) -> SwarmProgress:
         (waiting(silent_since=NOW - 180), HoldupCause.SILENT, ["cat", "3 min", "2 min"]),
         (replace(waiting(silent_since=NOW - 7), refused=("c",)), HoldupCause.REFUSED, ["7 s"]),
         (waiting(silent_since=NOW, is_in_transit=True), HoldupCause.SILENT, ["cat"]),
+        (replace(waiting(), absent_at={"c": NOW}), HoldupCause.SILENT, ["cat", "absent"]),
         (waiting(stepped_at=NOW - 7200), HoldupCause.BUSY, ["cat", "2.0 h"]),
         (waiting(first_step=400), HoldupCause.CATCHING_UP, ["186", "400"]),
         (waiting(first_step=400, restarts=7), HoldupCause.RESTARTING, ["7"]),
