@@ -5,7 +5,8 @@ After a compatible change, run `python -m tools.snapshots` and review the diff.
 
 from pathlib import Path
 
-from tests.golden import downloads, interfaces, ledgers, payloads
+from tests.golden import downloads, ledgers, payloads
+from tools import interfaces
 
 DIRECTORY = Path(__file__).parents[1] / "tests" / "golden"
 SNAPSHOTS = {

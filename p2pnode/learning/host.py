@@ -18,7 +18,7 @@ from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.stash import stash
 from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
 from p2pnode.learning.running_statistics import RunningStatistics
-from p2pnode.learning.scoring.score import Validation
+from p2pnode.learning.score import Validation
 from p2pnode.protocols.encoding.tensors import Model, State
 
 

@@ -90,8 +90,13 @@ def test_node_of_a_loop_outlives_every_signal(
         assert requeued.steps == swarm.steps
 
 
-def test_training_process_can_still_end_its_workers() -> None:
-    subprocess.run([sys.executable, "-c", POOL], env=environment(), timeout=COME_S, check=True)
+@pytest.mark.parametrize("delay_s", [0, 0.3])
+def test_training_process_can_still_end_its_workers(delay_s: float) -> None:
+    """With a delay, the signal arrives before a worker has reset its handler."""
+    delay = f"import os, time; os.register_at_fork(after_in_child=lambda: time.sleep({delay_s}))"
+    subprocess.run(
+        [sys.executable, "-c", delay + POOL], env=environment(), timeout=COME_S, check=True
+    )
 
 
 def test_handlers_run_after_a_merge() -> None:

@@ -13,9 +13,9 @@ import torch
 from numpy.typing import ArrayLike, NDArray
 
 import p2pnode
-from tests.golden.interfaces import public_objects
 from tools import snapshots
 from tools.api_page import ENTRIES, public_fields
+from tools.interfaces import public_objects
 
 # Forward references, and names that the package imports only for type checkers.
 LAZY_NAMES = {

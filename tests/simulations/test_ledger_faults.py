@@ -111,9 +111,9 @@ def test_rejects_invalid_config(changes: dict[str, Any], named: str) -> None:
 
 
 def test_scenario_overrides_the_tasks_config() -> None:
-    learners = make_learners(code="sign", scalar_lr=0.5, epsilon=0.25, scale=2.0, horizon=10)
-    assert learners.scalars == ScalarsConfig(0.5, 0.25, 2.0, "sign", 10)
-    other = make_learners(code="sign", scalar_lr=0.4, epsilon=0.25, scale=2.0, horizon=10)
+    learners = make_learners(code="float32", scalar_lr=0.5, epsilon=0.25, scale=2.0, horizon=10)
+    assert learners.scalars == ScalarsConfig(0.5, 0.25, 2.0, "float32", 10)
+    other = make_learners(code="float32", scalar_lr=0.4, epsilon=0.25, scale=2.0, horizon=10)
     assert learners.digest != other.digest, "nodes of two configs refuse each other"
     assert learners.schema.digest == other.schema.digest
 

@@ -1,1 +1,1 @@
-"""Score models on local data, and keep the last good one. Start with `score`."""
+"""Compare models by their scores, and keep the last good one. Start with `scorer`."""

@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from p2pnode.learning.host import Host
-from p2pnode.learning.scoring.score import Score, Validation
+from p2pnode.learning.score import Score, Validation
 from p2pnode.learning.scoring.scorer import Scorer, is_better, make_loss_monitor, regression
 from p2pnode.protocols.api.jobs import Verdict
 from p2pnode.protocols.encoding.tensors import Model

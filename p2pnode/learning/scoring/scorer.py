@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from p2pnode.learning.host import Host
-from p2pnode.learning.scoring.score import Score, Validation
+from p2pnode.learning.score import Score, Validation
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.spsa.entry_sum import EntrySum
 

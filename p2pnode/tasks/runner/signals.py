@@ -17,7 +17,7 @@ from p2pnode.learning.files.model_files import copy_trained_state
 from p2pnode.learning.forward import call_model, evaluating, holding, remember
 from p2pnode.learning.models import HeartbeatModel
 from p2pnode.learning.random_state import keeping_random_state
-from p2pnode.learning.scoring.score import Holding, Validation
+from p2pnode.learning.score import Holding, Validation
 from p2pnode.learning.setup import InputMeter
 from p2pnode.protocols.api.setup import INPUTS_MIN
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode.learning.files.model_files import load_state
-from p2pnode.learning.scoring.score import Score
+from p2pnode.learning.score import Score
 from p2pnode.learning.scoring.scorer import regression
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.tasks.runner.validation import TaskValidation
