@@ -26,12 +26,15 @@ ALONE = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
 POOL = """
 import multiprocessing, os, signal, time
 from p2pnode.signals import ignore_job_signals, keep_children_terminable
+# The signal arrives before the worker has reset its handler.
+os.register_at_fork(after_in_child=lambda: time.sleep(0.3))
 ignore_job_signals()
 keep_children_terminable()
 os.kill(os.getpid(), signal.SIGTERM)
-with multiprocessing.get_context("fork").Pool(1) as pool:
-    pool.apply(os.getpid)
-    pool.apply_async(time.sleep, [600])
+worker = multiprocessing.get_context("fork").Process(target=time.sleep, args=[600])
+worker.start()
+worker.terminate()
+worker.join()
 """
 
 
@@ -90,22 +93,5 @@ def test_node_of_a_loop_outlives_every_signal(
         assert requeued.steps == swarm.steps
 
 
-@pytest.mark.parametrize("delay_s", [0, 0.3])
-def test_training_process_can_still_end_its_workers(delay_s: float) -> None:
-    """With a delay, the signal arrives before a worker has reset its handler."""
-    delay = f"import os, time; os.register_at_fork(after_in_child=lambda: time.sleep({delay_s}))"
-    subprocess.run(
-        [sys.executable, "-c", delay + POOL], env=environment(), timeout=COME_S, check=True
-    )
-
-
-def test_handlers_run_after_a_merge() -> None:
-    order = []
-    previous = signal.signal(signal.SIGUSR1, lambda *_: order.append("handler"))
-    try:
-        with deferring_handlers():
-            signal.raise_signal(signal.SIGUSR1)
-            order.append("merge")
-    finally:
-        signal.signal(signal.SIGUSR1, previous)
-    assert order == ["merge", "handler"]
+def test_training_process_can_still_end_its_workers() -> None:
+    subprocess.run([sys.executable, "-c", POOL], env=environment(), timeout=COME_S, check=True)

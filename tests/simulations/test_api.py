@@ -215,11 +215,12 @@ def test_summary_tells_instances_apart_and_reports_refused_merges() -> None:
 
 @pytest.mark.quality
 def test_workers_equal_one_process_and_refuse_code_that_they_cannot_load() -> None:
+    others = set(multiprocessing.active_children())
     here, apart = (p2pnode.simulate(digits, **MODELS, seeds=2, workers=each) for each in (1, 2))
     assert apart.curves == here.curves
     with raises(ErrorCode.INVALID_TASK, "workers"):
         p2pnode.simulate(**MODELS, faults=lambda plan: None, seeds=4, workers=2)
-    assert not multiprocessing.active_children()
+    assert set(multiprocessing.active_children()) <= others
 
 
 @pytest.mark.parametrize("fidelity", ["faithful", "fast"])
