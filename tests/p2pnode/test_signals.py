@@ -95,3 +95,15 @@ def test_node_of_a_loop_outlives_every_signal(
 
 def test_training_process_can_still_end_its_workers() -> None:
     subprocess.run([sys.executable, "-c", POOL], env=environment(), timeout=COME_S, check=True)
+
+
+def test_handlers_run_after_a_merge() -> None:
+    order = []
+    previous = signal.signal(signal.SIGUSR1, lambda *_: order.append("handler"))
+    try:
+        with deferring_handlers():
+            signal.raise_signal(signal.SIGUSR1)
+            order.append("merge")
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert order == ["merge", "handler"]
