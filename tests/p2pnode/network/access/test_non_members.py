@@ -281,7 +281,7 @@ async def _all(stream: INetStream) -> bytes:
 
 
 @pytest.mark.realtime
-async def test_non_member_sees_only_identify_and_ping(swarm: Swarm) -> None:
+async def test_stock_host_sees_only_identify_and_ping(swarm: Swarm) -> None:
     listed, answers = await asyncio.to_thread(
         trio.run, _look, swarm.alice.transport.addresses[0], "0" * 16
     )

@@ -234,7 +234,7 @@ def test_host_that_closes_too_slowly_closes_its_listener(monkeypatch: pytest.Mon
     ],
     ids=["plaintext", "mplex"],
 )
-def test_only_noise_and_yamux_are_offered(offer: dict[str, Any]) -> None:
+def test_stock_host_gets_only_noise_and_yamux(offer: dict[str, Any]) -> None:
     async def test() -> None:
         stock = new_host(key_pair=create_new_key_pair(seed(1)), **offer)
         async with host(2) as ours, stock.run([LOOPBACK]):
@@ -277,7 +277,7 @@ def test_port_is_bound_exclusively() -> None:
 
 
 @pytest.mark.realtime
-def test_host_neither_identifies_nor_dials_on_its_own() -> None:
+def test_host_neither_identifies_nor_dials_a_stock_host() -> None:
     async def test() -> None:
         stock = new_host(key_pair=create_new_key_pair(seed(1)))
         async with host(2) as ours, host(3) as carol, stock.run([LOOPBACK]):

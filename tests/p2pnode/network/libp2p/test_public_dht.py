@@ -168,7 +168,7 @@ def test_dnsaddr_resolves_to_tcp_addresses_of_the_named_peer() -> None:
     assert everyone == {first, f"{LOCATION}/p2p/{SECOND}"}
 
 
-def test_rsa_server_must_prove_the_dialed_peer_id() -> None:
+def test_stock_rsa_server_must_prove_the_dialed_peer_id() -> None:
     keys = rsa.create_new_key_pair(1024)
     server = ID.from_pubkey(keys.public_key)
     payload = NoiseHandshakePayload(
