@@ -57,7 +57,7 @@ class SizedMember(Member):
         return self.round_s / ROUND_STEPS if job.compute_s == math.inf else 0.0
 
     def written(self, effect: object) -> None:
-        """Nothing is stored, so a restarted member begins anew."""
+        """Nothing is stored, so a restarted member starts over."""
 
     def done(self, job: object) -> object:
         match job:

@@ -1,6 +1,6 @@
 """The contract of every metric sink.
 
-Runs for each name in `SINKS`, and skips sinks whose packages are missing. `.ci/run --full` runs
+Runs for each name in `SINKS`, and skips sinks whose packages are missing. CI runs
 this file with all packages and `--fail-on-skip`.
 """
 
