@@ -30,6 +30,7 @@ from p2pnode.tasks.images import fashion_mnist_images
 BATCH_SIZE = 64
 TEST_BATCH_SIZE = 500
 CLASSES = 10
+REPORT_STEPS = 200
 
 Pairs = tuple[Tensor, Tensor]  # Images and labels.
 
@@ -81,7 +82,7 @@ def train(model: nn.Module, data: Pairs, steps: int) -> Iterator[Tensor]:
     images, labels = data
     optimizer = torch.optim.AdamW(model.parameters())
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.003, steps, cycle_momentum=False)
-    for _ in range(steps):
+    for step in range(1, steps + 1):
         batch = torch.randint(len(labels), (BATCH_SIZE,), device=labels.device)
         loss = F.cross_entropy(model(images[batch]), labels[batch])
         loss.backward()
@@ -89,6 +90,8 @@ def train(model: nn.Module, data: Pairs, steps: int) -> Iterator[Tensor]:
         optimizer.zero_grad()
         schedule.step()
         wait_for(labels.device)
+        if step % REPORT_STEPS == 0:
+            print(f"step {step:,} of {steps:,}: loss {loss.item():.3f}", flush=True)
         yield loss
 
 
