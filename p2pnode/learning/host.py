@@ -70,7 +70,7 @@ class Host(ABC):
 
     def correct(self, correction: Correction) -> None:
         """Apply a correction to the gradients, from one of the next steps on."""
-        self.optimizers.correction = correction
+        self.optimizers.correct(correction)
 
     @abstractmethod
     def give_up_round(self) -> None:

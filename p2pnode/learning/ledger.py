@@ -8,7 +8,7 @@ happens if any other checkpoint is worse than the previous model.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -38,7 +38,7 @@ from p2pnode.protocols.encoding.streamed import copy_into
 from p2pnode.protocols.encoding.tensors import Model, blocks
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
-from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, PrefixHash
+from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, counts_of
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.exports import ServedModel
@@ -90,7 +90,7 @@ class LedgerLearner(Learner):
                 return Fingerprinted(self.model.digest)
             case SaveSum(vector):
                 vector = tuple(prefix for prefix in vector if prefix.count)
-                self._set_vector(vector)
+                self.model.follow_vector(vector)
                 return self.store.save(vector, self.model.sums.narrow())
             case RestoreSum():
                 return self._restore_own(request)
@@ -127,18 +127,6 @@ class LedgerLearner(Learner):
             self.guard.on_applied(job.add)
         if job.is_final:
             self.guard.reset()
-
-    def _set_vector(self, vector: Sequence[PrefixHash]) -> None:
-        """Replace the entry counts with those of the version vector of a `SaveSum`.
-
-        Raises:
-            ValueError: The vector lists a log with another number of entries than the sum has.
-        """
-        for prefix in vector:
-            count = self.model.counts.get(prefix.log, 0)
-            if prefix.log != FORGOTTEN_LOGS and prefix.count != count:
-                raise ValueError(f"expected {prefix.count} entries of a log, found {count}")
-        self.model.counts = counts_of(vector)
 
     def inspect(self, values: Tensor) -> tuple[Verdict, str]:
         """Return the verdict on a peer's sum, and the evidence if it is `BAD`."""
@@ -262,8 +250,3 @@ def _entries_beyond(counts: Mapping[LogId, int], other: Mapping[LogId, int]) -> 
         if log != FORGOTTEN_LOGS:
             entries[author_of(log)] += count
     return entries
-
-
-def counts_of(vector: Sequence[PrefixHash]) -> dict[LogId, int]:
-    """Return the number of entries of each log that has any."""
-    return {prefix.log: prefix.count for prefix in vector if prefix.count}

@@ -39,7 +39,7 @@ class RunningStatistics:
     Attributes:
         names: The names of the means and variances.
         channels: Their number of channels.
-        pooled: The shared model's statistics. Any thread may replace them.
+        pooled: The shared model's statistics.
 
     Raises:
         ConfigError: There are too many channels.
@@ -64,6 +64,10 @@ class RunningStatistics:
                 code=ErrorCode.MODEL_EXCEEDS_LIMITS,
                 subject="model",
             )
+
+    def receive(self, pooled: PooledStatistics) -> None:
+        """Keep new pooled statistics, without changing the model. Any thread may call this."""
+        self.pooled = pooled
 
     def pooled_buffers(self) -> State:
         """Return the pooled statistics by name, on the CPU, or nothing if there are none."""

@@ -91,7 +91,7 @@ class ScalarsLearner(LedgerLearner):
     def answer(self, request: Request[Any]) -> Any:
         if not isinstance(request, TakeSteps):
             return super().answer(request)
-        self.model.log = request.log or self.model.log
+        self.model.follow_log(request.log)
         return self.train(request)
 
     def train(self, job: TakeSteps) -> StepsTaken:

@@ -101,11 +101,11 @@ class Exchange:
         """Record how long the script has computed since its last step."""
         self._step_times.append(seconds)
         self._unreported_s += seconds
-        self._rounds.step_s = median(self._step_times) or math.inf
 
     def work(self) -> Callable[[], None] | None:
         """Return what `LoopModel.exchange` must run at this step, if anything."""
-        self._rounds.is_throttled = time.monotonic() < self._throttled_until
+        step_s = median(self._step_times or [0.0]) or math.inf
+        self._rounds.record_timing(step_s, is_throttled=time.monotonic() < self._throttled_until)
         is_due = self._loop.steps >= self._rounds.due_step(self._port.terms)
         has_work = is_due or bool(self._inbox) or self._model.is_outdated
         return self._run if has_work and self._is_active and not self._readers else None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from p2pnode.loop.lifecycle import Lifecycle
 from p2pnode.loop.member import Member
@@ -22,6 +22,8 @@ class CallbackHooks:
         self.plan = member.arguments.plan
         self.are_all_private = member.are_all_private
         self.log_metrics = member.log_metrics
+        self.call_while_waiting = member.waiting.call_on_poll
+        self.attach = swap.leave_to_callback
         self.hold_shared = swap.hold
         self.release_shared = swap.release
         self.finish = lifecycle.finish
@@ -30,14 +32,6 @@ class CallbackHooks:
     def has_shared_weights(self) -> bool:
         """True between `hold_shared` and `release_shared`, and in a `Swarm.shared` block."""
         return self._swap.is_swapped
-
-    def attach(self) -> None:
-        """Record that a callback makes sure that the framework saves the shared weights."""
-        self._swap.is_used = True
-
-    def call_while_waiting(self, poll: Callable[[], None]) -> None:
-        """Have each wait for other members call `poll`, which may raise."""
-        self._member.waiting.on_poll = poll
 
     def mean(self, metrics: Mapping[str, float], weight: float) -> Mapping[str, float]:
         """Like `Swarm.mean`, but it matches only the calls of other callbacks."""

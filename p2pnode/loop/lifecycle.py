@@ -55,13 +55,12 @@ class Lifecycle:
 
     Attributes:
         outcome: See `Swarm.outcome`.
-        is_in_block: True once a `with` statement has been entered.
     """
 
     def __init__(self, member: Member, swap: WeightSwap, epochs: Epochs) -> None:
         self.member = member
         self.outcome: Outcome | None = None
-        self.is_in_block = False
+        self._is_in_block = False
         self._loop = member.loop
         self._swap = swap
         self._epochs = epochs
@@ -72,6 +71,11 @@ class Lifecycle:
     def register(self) -> None:
         """Have the member leave when the process exits, or for the next `join` in its directory."""
         _open[self.member.arguments.directory] = self
+
+    def enter(self) -> None:
+        """Begin a `with` block, inside which no other model may join."""
+        self.member.check_open()
+        self._is_in_block = True
 
     def return_to(self, outcome: Outcome) -> None:
         """Take the outcome of a run that this member has finished before."""
@@ -143,7 +147,7 @@ class Lifecycle:
         if model is self._loop.model:
             self._leave_unfinished()
             self.outcome = self._choice
-        elif self.is_in_block:
+        elif self._is_in_block:
             raise ConfigError(
                 "join() was called inside the `with` block of another model, but a member takes "
                 f"part in one run at a time; {_TWO_MODELS_HINT}",
@@ -292,7 +296,7 @@ def members_of_this_thread() -> set[str]:
     """Return the peer ids of the members whose steps the calling thread takes."""
     thread = threading.current_thread()
     members = [each.member for each in list(_open.values())]
-    return {member.started.peer_id for member in members if member.stepping_thread is thread}
+    return {member.started.peer_id for member in members if member.loop.thread is thread}
 
 
 def _give_up_trial(run: Run, model: weakref.ref[nn.Module], *, next_model: nn.Module) -> None:

@@ -57,7 +57,6 @@ class Member:
         frozen_copies: The frozen parameters that began as copies of trained ones.
         planned: None unless the member has a plan.
         setup: None unless the member trains.
-        stepping_thread: The thread that has taken the last step.
         model_lock: Serializes steps and weight swaps.
     """
 
@@ -74,7 +73,6 @@ class Member:
     planned: PlannedRun | None = None
     setup: SetupWatch | None = None
     state: State = State.TRAINING
-    stepping_thread: threading.Thread = field(default_factory=threading.current_thread)
     model_lock: threading.RLock = field(default_factory=threading.RLock)
 
     @property

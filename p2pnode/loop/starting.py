@@ -73,7 +73,7 @@ def start_member(model: nn.Module, arguments: Arguments) -> Member:
         except ConfigError as error:
             if not _is_finished(error):
                 raise
-            waiting.node = None  # It has no ledger to pass on.
+            waiting.attach(None)  # It has no ledger to pass on.
             run = read_run(Path(str(error.subject)))
             started = NodeStarted(members=None, run=run, is_finished=True)
         return started.is_finished
@@ -155,13 +155,13 @@ def _start_node(
         timeout_s=arguments.timeout_s,
     )
     node = NodeProcess(settings, model_bytes=sum(spec.size for spec in context.schema.tensors))
-    waiting.node = node
+    waiting.attach(node)
     trainer = LoopServer(node.connection, context, initial, node)
     trainer.start()
     try:
         started = node.start(call, waiting.until)
         trainer.restored.result()
-        waiting.exchange = trainer.session.exchange
+        waiting.attach(node, trainer.session.exchange)
     except BaseException as error:
         if not _is_finished(error):
             context.loop.end(collective=False)

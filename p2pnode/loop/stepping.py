@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import threading
 import time
 import warnings
 from enum import IntEnum, auto
@@ -104,12 +103,11 @@ class Stepper:
                 member.loads.on_step()
             else:
                 warnings.warn("step() called after close(); call join() again", stacklevel=3)
-            member.loop.steps += 1
+            member.loop.go_to(member.loop.steps + 1)
 
     def _take_step(self, loss: Tensor | float | None) -> None:
         member = self._member
         loop = member.loop
-        member.stepping_thread = threading.current_thread()
         is_watched = member.trainer is not None and member.arguments.trains
         if is_watched:
             member.session.exchange.record_step(time.monotonic() - self._resumed_at)

@@ -51,6 +51,10 @@ class WeightSwap:
         """True while the model has the shared weights."""
         return self._hold is not None or self._open_blocks > 0
 
+    def leave_to_callback(self) -> None:
+        """Record that a callback makes sure that the framework saves the shared weights."""
+        self.is_used = True
+
     def hold(self, *, wait: bool) -> None:
         """Load the shared weights until `release`. All ranks must call this.
 

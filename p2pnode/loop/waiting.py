@@ -52,17 +52,25 @@ class Waiting:
 
     Attributes:
         node: The loop's node, once it exists. None on every rank but 0, like `exchange`.
-        on_poll: Called while waiting for members. It may raise, as after a signal.
     """
 
     def __init__(self, loop: LoopModel, find_own_members: Callable[[], set[str]]) -> None:
         self.node: NodeProcess | None = None
         self.exchange: Exchange | None = None
-        self.on_poll: Callable[[], None] = lambda: None
+        self._on_poll: Callable[[], None] = lambda: None
         self._loop = loop
         self._find_own_members = find_own_members
         self._line = _WaitLine()
         self._check_at = 0.0
+
+    def attach(self, node: NodeProcess | None, exchange: Exchange | None = None) -> None:
+        """Wait on this node from now on, and serve the inspections of `exchange` meanwhile."""
+        self.node = node
+        self.exchange = exchange
+
+    def call_on_poll(self, poll: Callable[[], None]) -> None:
+        """Have each wait for other members call `poll`, which may raise, as after a signal."""
+        self._on_poll = poll
 
     def with_node(self, work: Callable[[NodeProcess], T], result_type: Any) -> T:
         """Like `on_rank_zero`, for work that needs the node."""
@@ -121,7 +129,7 @@ class Waiting:
         started = time.monotonic()
 
         def check() -> bool:
-            self.on_poll()
+            self._on_poll()
             if is_done():
                 return True
             now = time.monotonic()

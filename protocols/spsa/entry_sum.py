@@ -12,7 +12,7 @@ from torch import Size, Tensor
 
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.spsa.sums import Sums
-from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, EntryRange, PrefixHash, counts_of
 from p2pnode.protocols.wire.identity import LogId
 
 STATE_BYTES = 16
@@ -28,17 +28,26 @@ class EntrySum:
         unit: The change of a parameter that 1 in its sum stands for.
         counts: Number of entries of each log that are in the sum. After a checkpoint was loaded or
             saved, it may include `FORGOTTEN_LOGS`, which has no author.
-        beat: Called periodically while entries are added, to feed a watchdog.
+        log: The log to which this node's entries belong.
     """
 
     shapes: dict[str, Size]
     sums: Sums
     unit: float
+    log: LogId
 
     def __init__(self, width: int) -> None:
         self.width = width
         self.counts: dict[LogId, int] = {}
-        self.beat: Callable[[], None] = lambda: None
+        self._beat: Callable[[], None] = lambda: None
+
+    def feed_watchdog(self, beat: Callable[[], None]) -> None:
+        """Call `beat` periodically while entries are added."""
+        self._beat = beat
+
+    def follow_log(self, log: LogId | None) -> None:
+        """Write further entries to `log`, if the node has stated one."""
+        self.log = log or self.log
 
     def _add_values(self, spans: Sequence[EntryRange]) -> None:
         """Add the values of `spans` exactly."""
@@ -80,6 +89,18 @@ class EntrySum:
         """Drop logs from the entry counts. Their entries stay in the sum."""
         for log in logs:
             self.counts.pop(log, None)
+
+    def follow_vector(self, vector: Sequence[PrefixHash]) -> None:
+        """Count the entries as the ledger's version vector does, which may have forgotten logs.
+
+        Raises:
+            ValueError: The vector lists a log with another number of entries than the sum has.
+        """
+        for prefix in vector:
+            count = self.counts.get(prefix.log, 0)
+            if prefix.log != FORGOTTEN_LOGS and prefix.count != count:
+                raise ValueError(f"expected {prefix.count} entries of a log, found {count}")
+        self.counts = counts_of(vector)
 
     def load_sum(self, counts: Mapping[LogId, int], values: Tensor | None) -> None:
         """Replace the sum with `values`, or with zero. The module's parameters do not change."""

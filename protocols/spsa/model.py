@@ -223,5 +223,5 @@ class SpsaModel(EntrySum):
         """Yield the key of each entry's direction, and its weight."""
         for span in spans:
             for index, weight in enumerate(self.config.weights(span.codes).tolist()):
-                self.beat()
+                self._beat()
                 yield direction_key(self.swarm, span.log, span.first + index), weight

@@ -11,7 +11,7 @@ Sources: Zelikman et al. 2023, "Just One Byte (per gradient)", arXiv 2306.10015;
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -133,3 +133,8 @@ class SavedLedger:
     batches: tuple[SignedBatch, ...] = ()
     ledger_checkpoint: tuple[Digest, int] | None = None
     bases: tuple[PrefixHash, ...] = ()
+
+
+def counts_of(vector: Iterable[PrefixHash]) -> dict[LogId, int]:
+    """Return the number of entries of each log that has any."""
+    return {prefix.log: prefix.count for prefix in vector if prefix.count}

@@ -47,8 +47,7 @@ class SimulatedLedgerJobs:
         self._pace = pace
         # Saved checkpoints by version vector, until their `TrimLedger` has reached the disk.
         self._unwritten: list[tuple[tuple[PrefixHash, ...], bytes]] = []
-        model.store.blobs = host
-        model.store.latest = disk.ledger_checkpoint
+        model.store.attach(host, latest=disk.ledger_checkpoint)
         self._restore(discard_progress=False)
 
     def seconds(self, effect: LedgerJob) -> float:

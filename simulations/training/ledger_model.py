@@ -15,7 +15,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pnode.ipc.disclosure import disclosed_samples
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.sum_file import SumFile, SumFileError
@@ -49,26 +48,29 @@ class SimulatedSums:
     """The `SumStore` of a simulated node, whose checkpoints are bytes in memory.
 
     Attributes:
-        blobs: Must be set before a checkpoint is saved or opened.
         latest: This node's last ledger checkpoint, or empty.
     """
 
     compatibility = b""  # The scenario gives all nodes the same model.
-    blobs: BlobKeeper
 
     def __init__(self, parameters: int) -> None:
         self.latest = b""
         self._parameters = parameters
 
+    def attach(self, blobs: BlobKeeper, *, latest: bytes) -> None:
+        """Use a node's blobs and its stored checkpoint. Call this before any other method."""
+        self._blobs = blobs
+        self.latest = latest
+
     def save(self, vector: Sequence[PrefixHash], values: Tensor) -> SumSaved:
         self.latest = pack_ledger_checkpoint(tuple(vector), values.cpu().numpy().tobytes())
-        return SumSaved(self.blobs.keep(self.latest), len(self.latest))
+        return SumSaved(self._blobs.keep(self.latest), len(self.latest))
 
     def open_own(self, digest: Digest) -> tuple[SumFile, SumSaved]:
         return self._decode(self.latest), SumSaved(digest, len(self.latest))
 
     def open_fetched(self, digest: Digest) -> SumFile:
-        data = self.blobs.held(digest)
+        data = self._blobs.held(digest)
         if data is None:
             raise SumFileError("it isn't here")
         return self._decode(data)
@@ -130,9 +132,9 @@ class LedgerModel:
             measures_statistics=uses_gradients,
         )
         if is_attacker:
-            self.host.validation = None
+            self.host.drop_validation()
         else:
-            self.host.disclosed_samples = disclosed_samples(len(samples), is_private=is_private)
+            self.host.disclose_samples(len(samples), is_private=is_private)
 
     def train(self, job: TakeSteps) -> StepsTaken:
         """Carry out `TakeSteps`. The result's `seconds` are 0, because time is virtual."""

@@ -59,7 +59,6 @@ class OptimizerHook(StepHook):
     """Acts on the parameters `names` of `model`, whichever optimizers train them.
 
     Attributes:
-        correction: Applies from the next step on. Another thread may replace it.
         corrected: The parameters that have had a gradient which can be corrected.
         warm_up_rate: The highest learning rate so far, up to its base rate.
     """
@@ -79,6 +78,10 @@ class OptimizerHook(StepHook):
         self._games = GameDetector()
         self._after_lbfgs: State = {}  # The parameters after their last step of L-BFGS.
         self.follow_model()
+
+    def correct(self, correction: Correction) -> None:
+        """Apply this correction from the next step on. Any thread may call this."""
+        self.correction = correction
 
     def begin_at(self, step: int) -> None:
         """Record the number of steps so far. Only a call before the first step has an effect."""

@@ -119,6 +119,10 @@ class Budget:
         """The epsilon of all steps so far, capped at `EPSILON_MAX`."""
         return min(EPSILON_MAX, compute_epsilon(self.history, self.private.delta))
 
+    def recount(self, history: History) -> None:
+        """Replace the steps so far with those that a script's own optimizer has counted."""
+        self.history = history
+
     def noise_for(self, rate: float) -> float:
         """Return the noise multiplier that fits all remaining steps into the budget.
 

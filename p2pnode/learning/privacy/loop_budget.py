@@ -294,7 +294,7 @@ class LoopBudget:
             return None
         with self._lock:
             steps = self._counter.history
-            budget.history = self._other_steps + steps
+            budget.recount(self._other_steps + steps)
             spent = budget.spent(is_over=budget.epsilon > budget.private.epsilon)
             self._counter.saved[self._data_dir] = steps
         if spent.is_over and not (self.latest and self.latest.is_over):

@@ -69,6 +69,10 @@ class LoopHost(Host):
     def half_dtypes(self) -> Mapping[str, torch.dtype]:
         return self._loop.parameters.half_dtypes
 
+    def start_with(self, unshared: State) -> None:
+        """Keep the tensors that the loop will load, for a checkpoint before the first round."""
+        self.unshared = self.unshared | unshared
+
     def may_publish(self) -> bool:
         return self._budget.allows()
 
@@ -110,4 +114,4 @@ class LoopHost(Host):
     def _forget_losses(self) -> None:
         self._loop.losses.clear()
         if self.validation is not None:
-            self.validation.recent_training_loss = math.nan
+            self.validation.forget_training_loss()

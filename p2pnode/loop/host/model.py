@@ -7,6 +7,7 @@ The learner works on the `SharedParameters` inside `LoopModel.exchange`. In a di
 from __future__ import annotations
 
 import copy
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
@@ -48,6 +49,7 @@ class LoopModel:
         statistics: The running statistics that members pool.
         optimizers: Sees the optimizer steps from the first `step` until `end`.
         steps: Number of optimizer steps so far.
+        thread: The thread that has taken the last step.
         has_stepped: True once `step` has been called.
         has_ended: True once the loop has left the swarm.
         is_evaluating: True inside `holding`, where the user's `evaluate` runs.
@@ -75,6 +77,7 @@ class LoopModel:
         self.optimizers = OptimizerHook(model, names)
         self.losses = RecentLosses()
         self.steps = 0
+        self.thread = threading.current_thread()
         self.has_stepped = False
         self.has_ended = False
         self.is_evaluating = False
@@ -94,9 +97,14 @@ class LoopModel:
             fragments = PLANNED_ROUNDS * count_fragments(parameters, plan)
             self.sync_interval = min(self.sync_interval, max(1, plan // fragments))
 
+    def go_to(self, step: int) -> None:
+        """Change the step count without training."""
+        self.steps = step
+
     def step(self, loss: Tensor | float | None) -> None:
         """Count an optimizer step."""
         self.steps += 1
+        self.thread = threading.current_thread()
         self.has_stepped = True
         if self._sync is None:
             self._capture.after_step()
@@ -122,8 +130,8 @@ class LoopModel:
             if self._sync is not None:
                 self._sync.exchange(work or (lambda: None))
                 if self._sync.has_correction():
-                    self.optimizers.correction = Correction()  # The new one needs its memory.
-                    self.optimizers.correction = self._sync.broadcast_correction()
+                    self.optimizers.correct(Correction())  # The new one needs its memory.
+                    self.optimizers.correct(self._sync.broadcast_correction())
             elif work is not None:
                 work()
         self.follow_statistics()
@@ -147,7 +155,7 @@ class LoopModel:
         if is_readable and not self.has_ended:
             self.unshared.gather()
         self.has_ended = True
-        self.optimizers.correction = Correction()
+        self.optimizers.correct(Correction())
         if self._sync is not None:
             self._sync.drop_correction()
         return parameters.live() if parameters.gathered is None else parameters.gathered
@@ -187,7 +195,7 @@ class LoopModel:
         if self.has_ended:
             return
         if self._sync is None:
-            self.optimizers.correction = correction
+            self.optimizers.correct(correction)
         else:
             self._sync.request_correction(correction)
 

@@ -98,7 +98,7 @@ class RankSync:
             data = self.ranks.broadcast_bytes(bytes([pooled.is_frozen]) + pooled.values)
             self._statistics = PooledStatistics(data[1:], is_frozen=bool(data[0]))
             if not self.ranks.is_leader:
-                statistics.pooled = self._statistics
+                statistics.receive(self._statistics)
         return self._statistics
 
     def _broadcast_change(self) -> None:

@@ -44,7 +44,7 @@ class LatestCopy:
     """What a checkpoint needs from the loop, besides the shared model.
 
     Attributes:
-        unshared: The tensors that peers never receive.
+        unshared: The tensors that peers never receive, once there is a `final`.
         steps: The loop's step count when the copy was made.
         final: The loop's final weights, once it has ended. They need not be a copy.
         shared_digest: Their digest, if they are the shared weights.
@@ -52,12 +52,16 @@ class LatestCopy:
     """
 
     def __init__(self, loop: LoopModel) -> None:
-        self.unshared = loop.unshared.copy()
+        self.unshared: State = {}
         self.steps = loop.steps
         self.final: Model | None = None
         self.shared_digest = ""
         self.reason = OutcomeReason.INTERRUPTED
         self._loop = loop
+
+    def follow_steps(self) -> None:
+        """Take the loop's current step count."""
+        self.steps = self._loop.steps
 
     def finalize(self, schema: Schema, weights: Model, outcome: Outcome) -> None:
         """Store the loop's final model. If it is invalid, keep the last valid copy."""
@@ -66,7 +70,7 @@ class LatestCopy:
         with suppress(tensors.ModelError):
             check_streamed(schema, weights)
             self.unshared = self._loop.unshared.copy()
-            self.steps = self._loop.steps
+            self.follow_steps()
             self.final = weights
 
 

@@ -23,12 +23,11 @@ class ReportedMetrics:
 
     Attributes:
         values: By name. The mapping is replaced and never changed, so any thread may read it.
-        evaluated_loss: The result of the loop's `evaluate`, for a loop that reports no loss.
     """
 
     def __init__(self) -> None:
         self.values: Mapping[str, float] = {}
-        self.evaluated_loss = math.nan
+        self._evaluated_loss = math.nan
         self._statistics = Statistics(count=0)
         self._skipped: set[str] = set()
 
@@ -46,6 +45,10 @@ class ReportedMetrics:
                 self._skip(name, f"the limit is {METRICS_MAX} metrics; report fewer")
         self.values = values
 
+    def update_loss(self, loss: float) -> None:
+        """Record the result of the loop's `evaluate`, which counts unless it reports a loss."""
+        self._evaluated_loss = loss
+
     def update_statistics(self, statistics: Statistics) -> None:
         """Record the sums that members may pool."""
         self._statistics = statistics
@@ -54,7 +57,7 @@ class ReportedMetrics:
         """Return all metrics. A loss and an accuracy among them also count as the node's own."""
         values = self.values
         accuracy = _to_fraction(_find(values, "accuracy"))
-        loss = _find(values, "loss", default=self.evaluated_loss)
+        loss = _find(values, "loss", default=self._evaluated_loss)
         statistics = self._statistics
         result = Evaluation(loss, accuracy, None, statistics.count, 0.0, model=statistics.about)
         sums = statistics.to_dict()

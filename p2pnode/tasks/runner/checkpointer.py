@@ -72,7 +72,7 @@ class Checkpointer:
         if self.learner.has_local_model:  # The learner decides later whether its weights stay.
             file.copy_into(state_of(self.local.model), "model")
         if self.learner.has_ledger:
-            self.local.steps = file.steps
+            self.local.skip_to(file.steps)
         self.learner.load_state(file)
         if self.local.steps >= file.steps:
             self.local.load_state_dict(file, state.get("model"), warnings)

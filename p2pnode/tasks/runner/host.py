@@ -9,6 +9,7 @@ from pathlib import Path
 
 import torch
 
+from p2pnode.ipc.disclosure import disclosed_samples
 from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.model_files import load_state
 from p2pnode.learning.files.stash import stash
@@ -22,9 +23,8 @@ from p2pnode.tasks.runner.signals import DataSignals
 from p2pnode.tasks.runner.steps import Steps
 from p2pnode.tasks.running_statistics import tracked_statistics
 
-FAILED_STEPS_MAX = (
-    10  # A round ends early after this many, and fails if they are most of its steps.
-)
+# A round ends early after this many, and fails if they are most of its steps.
+FAILED_STEPS_MAX = 10
 
 
 class TaskHost(Host):
@@ -37,9 +37,6 @@ class TaskHost(Host):
         directory: Has room for a temporary copy of a large model. With None, memory is used.
         buffer_names: The result of `shared_buffer_names`, if members pool running statistics.
         measures_statistics: False if training never changes the running statistics.
-
-    Attributes:
-        disclosed_samples: The value of `samples`, which the owner keeps current.
     """
 
     def __init__(
@@ -62,7 +59,7 @@ class TaskHost(Host):
         self.validation = signals.make_validation(self.holding)
         self.optimizers = OptimizerHook(local.model, self.names)
         self.statistics = RunningStatistics(local.model, buffer_names)
-        self.disclosed_samples = 0
+        self._samples = 0
         self.local = local
         self.signals = signals
         self._directory = directory
@@ -78,7 +75,7 @@ class TaskHost(Host):
 
     @property
     def samples(self) -> int:
-        return self.disclosed_samples
+        return self._samples
 
     @property
     def device(self) -> torch.device:
@@ -88,6 +85,14 @@ class TaskHost(Host):
     def half_dtypes(self) -> Mapping[str, torch.dtype]:
         parameters = self._parameters.items()
         return {name: value.dtype for name, value in parameters if value.dtype in HALF_DTYPES}
+
+    def disclose_samples(self, count: int, *, is_private: bool) -> None:
+        """State the number of training samples, as far as peers may know it."""
+        self._samples = disclosed_samples(count, is_private=is_private)
+
+    def drop_validation(self) -> None:
+        """Accept any model, like a simulated attacker."""
+        self.validation = None
 
     def advance(self, steps: int, *, age: int) -> None:
         """Attempt some steps, from position `age` of the learning-rate schedule on."""

@@ -78,7 +78,7 @@ def make_learner(
                     code=ErrorCode.UNSUITABLE_MODE,
                     subject="share",
                 )
-            model.beat = beat
+            model.feed_watchdog(beat)
             # Map the initial weights from their blob, to avoid a second model in memory.
             model.rebase(offered.reader()())
             store = SumFiles(model.shapes, offered, code=model.config.digest, swarm=settings.swarm)

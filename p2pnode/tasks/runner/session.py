@@ -17,7 +17,6 @@ from typing import Any, TypeVar
 import torch
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.ipc.disclosure import disclosed_samples
 from p2pnode.ipc.messages import (
     DescribeLackOfProgress,
     Evaluation,
@@ -286,9 +285,7 @@ class TaskSession(Session):
         """Answer `TakeSteps`."""
         if self._is_private and not job.count:  # Unpublished steps would waste the budget.
             return StepsTaken(job.first, b"", math.nan, steps=self.local.steps)
-        self.host.disclosed_samples = disclosed_samples(
-            self.data.num_usable_samples, is_private=self._is_private
-        )
+        self.host.disclose_samples(self.data.num_usable_samples, is_private=self._is_private)
         result: StepsTaken = self.learner.answer(job)
         return self._add_local_details(result)
 

@@ -32,7 +32,7 @@ class SparseTaskLearner(SparseLearner):
     def use_virtual_time(self, *, step_s: float) -> None:
         """Assume this duration of a step, instead of measuring it."""
         self._is_timed = False
-        self.rounds.step_s = step_s
+        self.rounds.record_timing(step_s)
 
     def answer(self, request: Request[Any]) -> Any:
         if isinstance(request, TakeSteps):
@@ -49,7 +49,7 @@ class SparseTaskLearner(SparseLearner):
         job = self._filling_cycle(job)
         host = self.host
         rounds = self.rounds
-        self.model.log = job.log or self.model.log
+        self.model.follow_log(job.log)
         if job.first != self.model.position:
             raise ValueError(f"entry {job.first} is not the next one of this node's log")
         with self.model.between_steps():
@@ -63,7 +63,7 @@ class SparseTaskLearner(SparseLearner):
         first_step = host.steps
         host.advance(steps, age=self.authors.age(host.steps, job.authors))
         if steps and self._is_timed:
-            rounds.step_s = (time.perf_counter() - started) / steps
+            rounds.record_timing((time.perf_counter() - started) / steps)
         if host.steps > first_step and host.local.is_exhausted:
             rounds.owe_all_slices()
         with self.model.between_steps():

@@ -86,7 +86,7 @@ def model() -> Slope:
 @pytest.fixture
 def hook(model: Slope, watch: Watch) -> OptimizerHook:
     hook = watch(model)
-    hook.correction = half_correction()
+    hook.correct(half_correction())
     return hook
 
 
@@ -119,7 +119,7 @@ def test_a_measured_drift_cancels_the_gradient_that_caused_it(
 ) -> None:
     hook = watch(model)
     optimizer = OPTIMIZERS[name](model.parameters(), RATE)
-    hook.correction = Correction({"weight": train(model, optimizer, steps=30)})
+    hook.correct(Correction({"weight": train(model, optimizer, steps=30)}))
 
     train(model, optimizer)
 
@@ -172,7 +172,7 @@ def test_a_manual_schedule_that_resumes_after_its_peak_counts_with_the_optimizer
 
 def test_a_new_adam_is_corrected_from_its_second_step(model: Slope, watch: Watch) -> None:
     hook = watch(model)
-    hook.correction = Correction({"weight": train(model, Adam(model.parameters(), RATE))})
+    hook.correct(Correction({"weight": train(model, Adam(model.parameters(), RATE))}))
 
     train(model, Adam(model.parameters(), RATE), steps=2)
 
@@ -296,7 +296,7 @@ def test_fused_adam_recovers_from_a_skipped_first_step(model: Slope, hook: Optim
     optimizer = Adam(model.parameters(), RATE, fused=True)
     scaler = torch.GradScaler("cpu")
     for factor in (torch.inf, 1.0, 1.0):
-        hook.correction = Correction({"weight": -RATE * SLOPE.sign()})
+        hook.correct(Correction({"weight": -RATE * SLOPE.sign()}))
         optimizer.zero_grad()
         scaler.scale(factor * model()).backward()
         scaler.step(optimizer)
@@ -310,7 +310,7 @@ def test_half_precision_gradients_are_corrected_at_a_tiny_rate(
     model: Slope, hook: OptimizerHook, dtype: torch.dtype
 ) -> None:
     model.to(dtype)
-    hook.correction = Correction({"weight": -1e-8 * SLOPE / 2})
+    hook.correct(Correction({"weight": -1e-8 * SLOPE / 2}))
 
     train(model, SGD(model.parameters(), 1e-8))
 
@@ -322,7 +322,7 @@ def waits_per_step(*, drift_on: str, rate_on: str) -> tuple[int, bool]:
     model = Slope().cuda()
     optimizer = SGD(model.parameters(), torch.tensor(RATE, device=rate_on))
     hook = OptimizerHook(model, ["weight"])
-    hook.correction = Correction({"weight": -RATE * SLOPE.to(drift_on)})
+    hook.correct(Correction({"weight": -RATE * SLOPE.to(drift_on)}))
     with record_traffic() as plain:
         train(model, optimizer)
     with hook.install():
@@ -394,7 +394,7 @@ def test_the_transformers_trainer_is_corrected(model: Slope, tmp_path: Path) -> 
 def test_opacus_is_corrected_after_its_clipping_and_noise(watch: Watch) -> None:
     def weight_after_step(drift: float) -> Tensor:
         _, model, optimizer, loader = private_loop()
-        watch(model).correction = Correction({"weight": torch.full((2, 8), drift)})
+        watch(model).correct(Correction({"weight": torch.full((2, 8), drift)}))
         inputs, labels = next(iter(loader))
         loss: Any = nn.functional.cross_entropy(model(inputs), labels)
         loss.backward()
@@ -419,7 +419,7 @@ def test_a_private_task_does_not_reveal_which_layers_its_data_use(watch: Watch) 
     model = Model()
     local = steps_of(task_of(model))
     hook = watch(model)
-    hook.correction = Correction({"unused.weight": torch.full((4,), 100.0)})
+    hook.correct(Correction({"unused.weight": torch.full((4,), 100.0)}))
 
     local.advance(1, 0)
 
@@ -433,7 +433,7 @@ def test_a_private_task_does_not_reveal_which_layers_its_data_use(watch: Watch) 
 def test_sparse_and_missing_gradients_are_left_alone(watch: Watch) -> None:
     model = nn.ModuleList([nn.Embedding(50, 4, sparse=True), Slope()])
     hook = watch(model)
-    hook.correction = Correction({"0.weight": torch.ones(50, 4), "1.weight": SLOPE})
+    hook.correct(Correction({"0.weight": torch.ones(50, 4), "1.weight": SLOPE}))
     model[0](torch.tensor([3])).sum().backward()
 
     SGD(model.parameters(), RATE).step()
@@ -446,7 +446,7 @@ def test_sparse_and_missing_gradients_are_left_alone(watch: Watch) -> None:
 def test_tied_weights_are_corrected_once(model: Slope, watch: Watch) -> None:
     model.tied = model.weight
     hook = watch(model)
-    hook.correction = Correction(dict.fromkeys(state_of(model), -RATE * SLOPE / 2))
+    hook.correct(Correction(dict.fromkeys(state_of(model), -RATE * SLOPE / 2)))
 
     assert_close(train(model, SGD(model.parameters(), RATE)), -RATE * SLOPE / 2)
     assert hook.can_correct
@@ -456,7 +456,7 @@ def test_local_layers_and_other_models_are_left_alone(model: Slope, watch: Watch
     local = model.local = Slope()
     other = Slope()
     hook = watch(model, ["weight"])
-    hook.correction = half_correction()
+    hook.correct(half_correction())
     optimizer = SGD([*model.parameters(), other.weight], RATE)
 
     assert_close(train(local, optimizer), -RATE * SLOPE)
@@ -469,7 +469,7 @@ def test_channels_last_gets_each_value_at_its_index(watch: Watch) -> None:
     model = nn.Conv2d(3, 4, 2, bias=False)
     model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     drift = torch.randn(model.weight.shape)
-    watch(model).correction = Correction({"weight": drift})
+    watch(model).correct(Correction({"weight": drift}))
     expected = model.weight.detach() - drift
     model(torch.zeros(1, 3, 2, 2)).sum().backward()
 
@@ -622,7 +622,7 @@ def test_lbfgs_forgets_its_curvature_only_if_something_else_has_moved_the_weight
 def test_steadiness_is_the_fraction_of_steps_with_an_unscaled_gradient(watch: Watch) -> None:
     model = Slope()
     hook = watch(model)
-    hook.correction = half_correction()
+    hook.correct(half_correction())
     optimizer = SGD(model.parameters(), RATE, fused=True)
     for size, scale in [(1, 1024.0), (1, 2.0), *[(0, 2.0)] * 6]:
         model.weight.grad = size * scale * SLOPE

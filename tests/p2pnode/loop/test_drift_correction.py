@@ -187,7 +187,7 @@ def test_leaving_removes_the_hook(ann: Site, monkeypatch: pytest.MonkeyPatch, en
     monkeypatch.setattr("p2pnode.loop.host.model.OptimizerHook", lambda model, names: hook)
 
     def corrected_gradient() -> Tensor | None:
-        hook.correction = half_correction()
+        hook.correct(half_correction())
         train(model, optimizer)
         return model.weight.grad
 

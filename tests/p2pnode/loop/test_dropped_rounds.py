@@ -259,13 +259,13 @@ def test_a_repaired_member_contributes_again(pair: tuple[TableLoop, TableLoop]) 
 def test_peers_give_an_empty_update_no_weight(pair: tuple[TableLoop, TableLoop]) -> None:
     ours, peer = pair
     shares = []
-    publish = peer.learner.rounds.publish
+    publish = peer.learner.model.publish
 
     def recording(count: int, header: UpdateHeader, portion: Portion) -> EntryRange:
         shares.append(portion.share)
         return publish(count, header, portion)
 
-    peer.learner.rounds.publish = recording
+    peer.learner.model.publish = recording
     peer.learner.outer_step.only_averages = True  # Without a gain, its share is its weight.
     for factor in (1, 300, 1):
         ours.rate = lambda step, factor=factor: factor * RATE
