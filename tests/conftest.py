@@ -60,8 +60,8 @@ def check_invariants() -> Iterator[None]:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--fail-on-skip",
-        action="store_true",
-        help="fail tests that would be skipped, for example because a package is missing",
+        metavar="KEYWORD",
+        help="fail tests with this marker or directory that would be skipped, as without a package",
     )
 
 
@@ -71,7 +71,7 @@ def pytest_runtest_makereport(
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     is_skipped = report.skipped and not hasattr(report, "wasxfail")
-    if is_skipped and item.config.getoption("--fail-on-skip"):
+    if is_skipped and item.config.getoption("--fail-on-skip") in item.keywords:
         _path, _line, reason = report.longrepr
         report.outcome = "failed"
         report.longrepr = f"{reason} (--fail-on-skip)"

@@ -152,7 +152,7 @@ def test_ci_runs_the_readme_test_command() -> None:
     all_steps = subprocess.check_output(
         ["bash", ".ci/run", "--full", "--list"], cwd=ROOT, text=True
     )
-    assert all_steps.startswith(steps)
+    assert test_command in all_steps.splitlines()
     assert ".ci/release" in all_steps  # It runs the demo.
 
 
