@@ -16,7 +16,7 @@ from dataclasses import Field, dataclass, fields, is_dataclass
 from enum import Enum
 from typing import Any
 
-from p2pnode import Config, NodeStatus
+from p2pnode import AlertCode, Config, NodeStatus
 from tests.project.house_rules import ROOT
 
 LINE_LENGTH = 100
@@ -111,6 +111,42 @@ SECTIONS = {
     ],
 }
 ENTRIES = [entry for entries in SECTIONS.values() for entry in entries]
+# `help` needs complete docstrings. On the page, these notes replace what another entry describes.
+NOT_RUNNING = re.compile(
+    r"The (node is not running(, or stops meanwhile)?|node has stopped"
+    r"|swarm is closed, or its node has stopped)\."
+)
+NOT_RUNNING_NOTE = "Calls that need the node raise `NotRunning` unless it is running."
+CLASS_NOTES = {
+    "Swarm": NOT_RUNNING_NOTE,
+    "Node": NOT_RUNNING_NOTE,
+    "BackgroundNode": "A method raises `TimeoutError` after its `timeout_s`, if you pass one.",
+    "AlertCode": "[Alerts](troubleshooting.md) lists the codes: `no-peers` is `NO_PEERS`.",
+}
+# Methods of `BackgroundNode` whose summary refers to the method of `Node`.
+WRAPPERS = ("BackgroundNode.add_sample", "BackgroundNode.predict", "BackgroundNode.weights")
+# Entries whose example is also in a guide.
+GUIDES = {
+    "Swarm.epoch": "training-loops.md#validate-and-save-the-shared-model",
+    "Swarm.shared": "training-loops.md#validate-and-save-the-shared-model",
+    "Swarm.mean": "runs.md#make-one-decision-for-all",
+    "Swarm.report_evaluation": "monitoring.md#evaluate-the-model-across-sites",
+    "swarm_metadata": "models.md#share-preprocessing",
+    "shared_statistics": "models.md#share-preprocessing",
+    "Task": "daemon.md#write-a-task",
+    "SampleBuffer": "embedding.md#start-the-node",
+    "simulate": "simulations.md#from-python",
+    "SynchronousRound": "simulations.md#synchronous-methods",
+}
+_NODE_ARGUMENTS = ("swarm", "continue_finished", "invitation", "data_dir", "config")
+ARGUMENTS_OF_JOIN = {
+    "swarm_metadata": (*_NODE_ARGUMENTS, "run"),
+    "shared_statistics": _NODE_ARGUMENTS,
+    "integrations.callback.LoopCallback": (
+        *_NODE_ARGUMENTS,
+        *("run", "min_members", "patience_s", "metadata", "share", "timeout_s"),
+    ),
+}
 
 
 def public_fields(cls: Any) -> list[Field[Any]]:
@@ -146,23 +182,29 @@ def _describe_entry(entry: Entry) -> Iterator[str]:
         tree = ast.parse((ROOT / f"{module.replace('.', '/')}.py").read_text("utf-8"))
         [node] = (node for node in tree.body if getattr(node, "name", None) == name)
         assert isinstance(node, ast.ClassDef)
-        yield from _markdown(ast.get_docstring(node) or "")
+        yield from _markdown(entry.name, ast.get_docstring(node) or "")
         return
     value = pkgutil.resolve_name(entry.path)
+    docstring = inspect.getdoc(value) or ""
     if not inspect.isclass(value):
         yield _signature(entry.name, value)
-        yield from _markdown(inspect.getdoc(value) or "")
+        yield from _markdown(entry.name, docstring)
         return
     if entry.is_constructed:
         yield _signature(value.__name__, value)
-    yield from _markdown(inspect.getdoc(value) or "", attributes=_attributes(value))
+    attributes = _attributes(value, with_types=not entry.is_constructed)
+    summary, *details = _markdown(entry.name, docstring, attributes=attributes)
+    yield from (summary, CLASS_NOTES.get(entry.name, ""), *details)
     for name in entry.member_names(value):
         member = getattr(value, name, None)
         if inspect.isfunction(member) or isinstance(member, property):
             yield f"#### {value.__name__}.{name}".replace("__", r"\_\_")
             if inspect.isfunction(member):
                 yield _signature(name, member)
-            yield from _markdown(inspect.getdoc(member) or "")
+            summary, *details = _markdown(f"{entry.name}.{name}", inspect.getdoc(member) or "")
+            yield summary
+            if f"{entry.name}.{name}" not in WRAPPERS:
+                yield from details
 
 
 class _Verbatim(str):
@@ -197,14 +239,17 @@ def _signature(name: str, function: Any) -> str:
     return f"```text\n{code}\n```"
 
 
-def _attributes(cls: type) -> dict[str, str] | None:
+def _attributes(cls: type, *, with_types: bool) -> dict[str, str] | None:
     """Describe each field or enum member by its docstring entry or else its trailing comment."""
-    if cls is Config:  # The settings have their own page.
+    if cls in (Config, AlertCode):  # Settings and alerts have their own pages.
         return {}
     if issubclass(cls, Enum):
         labels = {name: f"`{name}`" for name in cls.__members__}
     elif is_dataclass(cls):
-        labels = {spec.name: f"`{spec.name}` (`{spec.type}`)" for spec in public_fields(cls)}
+        labels = {
+            spec.name: f"`{spec.name}` (`{spec.type}`)" if with_types else f"`{spec.name}`"
+            for spec in public_fields(cls)
+        }
     else:
         return None
     texts: dict[str, str] = {}
@@ -228,7 +273,7 @@ def _items(body: str) -> dict[str, str]:
     return {name: " ".join(text.split()) for name, text in _ITEM.findall(body)}
 
 
-def _markdown(docstring: str, attributes: dict[str, str] | None = None) -> Iterator[str]:
+def _markdown(name: str, docstring: str, attributes: dict[str, str] | None = None) -> Iterator[str]:
     """Convert a docstring. `attributes`, if given, replaces its section of that name."""
     text, sections = _sections(docstring)
     yield text
@@ -238,11 +283,26 @@ def _markdown(docstring: str, attributes: dict[str, str] | None = None) -> Itera
     for title, body in sections.items():
         if title in ("Returns", "Yields"):
             yield f"**{title}:** {' '.join(body.split())}"
+        elif title == "Example" and name in GUIDES:
+            yield f"See [the example](../how-to/{GUIDES[name]})."
         elif title in ("Example", "Note"):
             yield body
         else:
-            yield f"**{title}:**"
-            yield _bullets({f"`{name}`": text for name, text in _items(body).items()})
+            as_in_join = ARGUMENTS_OF_JOIN.get(name, ()) if title == "Args" else ()
+            yield _list_section(title, body, as_in_join)
+
+
+def _list_section(title: str, body: str, as_in_join: tuple[str, ...]) -> str:
+    items = {
+        f"`{name}`": text
+        for name, text in _items(body).items()
+        if name not in as_in_join and not NOT_RUNNING.fullmatch(text)
+    }
+    if as_in_join:
+        items[", ".join(f"`{name}`" for name in as_in_join)] = "As in [`join`](#join)."
+    if len(items) == 1:
+        return f"**{title}:** {_bullets(items).removeprefix('- ')}"
+    return f"**{title}:**\n\n{_bullets(items)}" if items else ""
 
 
 def _bullets(items: dict[str, str]) -> str:

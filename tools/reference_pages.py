@@ -17,7 +17,7 @@ from typing import Any
 
 import typer
 
-from p2pnode.cli.commands import HELP_WIDTH, SECTIONS, application
+from p2pnode.cli.commands import SECTIONS, application
 from p2pnode.config.config import SETTINGS, config_key
 from p2pnode.config.template import toml_value
 from p2pnode.simulations.scenarios.keys import takes_code
@@ -26,6 +26,17 @@ from tools.api_page import api_blocks
 
 REFERENCE = Path(__file__).parents[1] / "docs/reference"
 BLOCK = re.compile(r"<!-- generated: ([\w ]+) -->\n(.*?)<!-- end -->", re.DOTALL)
+# Options that are described once, with the help that they have in `p2pnode run`.
+COMMON_OPTIONS = ("--data-dir", "--config", "--set", "--dashboard", "--json")
+# Flags of `p2pnode run` whose help adds nothing to the setting of the same name.
+SETTING_FLAGS = (
+    *("--task", "--mode", "--merge", "--swarm", "--run", "--steps", "--min-members", "--name"),
+    *("--open", "--listen", "--via", "--max-upload", "--max-download", "--data-cap"),
+    *("--shard-index", "--shard-count"),
+)
+ARGUMENT_HEADER = ("Argument", "Default", "Description")
+# A setting's upper limit of at least this value only guards against mistakes, and is not listed.
+NOMINAL_LIMIT = 1_000_000
 # The title of each section of settings, by its first field.
 SETTING_SECTIONS = {
     "swarm": "Node",
@@ -48,18 +59,20 @@ SETTING_SECTIONS = {
 def command_blocks() -> dict[str, str]:
     """Return the Markdown of the index and of each command, by block name."""
     root: Any = typer.main.get_command(application())
-    blocks = {}
+    options = {parameter.opts[0]: parameter for parameter in root.commands["run"].params}
+    common = [_describe_parameter(options[flag]) for flag in COMMON_OPTIONS]
+    blocks = {"common options": _table(ARGUMENT_HEADER, common)}
     index = []
     for title, names in SECTIONS.items():
-        for position, name in enumerate(names):
+        links = ", ".join(f"[`{name}`](#p2pnode-{name})" for name in names)
+        index.append(f"- **{title}:** {links}")
+        for name in names:
             command = root.commands[name]
-            link = f"[`{name}`](#p2pnode-{name})"
-            index.append(("" if position else title, link, command.get_short_help_str(HELP_WIDTH)))
-            blocks[name] = _describe_command(name, command)
+            blocks[name] = _describe_command(name, command, common)
             for subname, subcommand in getattr(command, "commands", {}).items():
                 full_name = f"{name} {subname}"
-                blocks[full_name] = _describe_command(full_name, subcommand)
-    return {"index": _table(("Purpose", "Command", "Description"), index), **blocks}
+                blocks[full_name] = _describe_command(full_name, subcommand, common)
+    return {"index": "\n".join(index), **blocks}
 
 
 def setting_blocks() -> dict[str, str]:
@@ -73,7 +86,7 @@ def setting_blocks() -> dict[str, str]:
         choices = field.metadata["choices"]
         if not all(choice in description for choice in choices):
             description += f" Choices: {', '.join(choices)}."
-        if field.metadata["low"] is not None:
+        if field.metadata["low"] is not None and field.metadata["high"] < NOMINAL_LIMIT:
             high = f"{field.metadata['high']:,}".removesuffix(".0")
             description += f" Range: {field.metadata['low']} to {high}."
         row = (f"`{config_key(field.name)}`", f"`{default}`", description)
@@ -101,11 +114,22 @@ def scenario_blocks() -> dict[str, str]:
     return {"keys": "\n\n".join(tables)}
 
 
-def _describe_command(name: str, command: Any) -> str:
+def _describe_command(name: str, command: Any, common: Sequence[Sequence[str]]) -> str:
     parts = [f"### p2pnode {name}", inspect.cleandoc(command.help)]
-    rows = [_describe_parameter(parameter) for parameter in command.params if not parameter.hidden]
-    if rows and name != "init":  # Its flags are those of `run`.
-        parts.append(_table(("Argument", "Default", "Description"), rows))
+    if name == "init":  # Its flags are those of `run`.
+        return "\n\n".join(parts)
+    parameters = {item.opts[0]: item for item in command.params if not item.hidden}
+    if name == "run":
+        for flag in SETTING_FLAGS:
+            del parameters[flag]
+        listed = ", ".join(f"`{flag}`" for flag in SETTING_FLAGS)
+        parts.append(f"These flags override the [setting](settings.md) of the same name: {listed}.")
+    rows = [_describe_parameter(parameter) for parameter in parameters.values()]
+    if own_rows := [row for row in rows if row not in common]:
+        parts.append(_table(ARGUMENT_HEADER, own_rows))
+    flags = [f"`{flag}`" for flag, row in zip(COMMON_OPTIONS, common, strict=True) if row in rows]
+    if flags:
+        parts.append(f"[Common options](#common-options): {', '.join(flags)}.")
     return "\n\n".join(parts)
 
 
