@@ -75,6 +75,14 @@ class FetchSource:
         """Number of chunks that are expected from this source."""
         return len(self.requested) + self.late
 
+    def on_request(self, first: int, count: int, now: float) -> None:
+        if not self.pending:
+            self.active_at = now
+            self.queued_ahead = self.speed.pending
+        self.speed.on_request(count, now)
+        self.requested.update(range(first, first + count))
+        self.total_requested += count
+
     def on_chunk(self, now: float) -> None:
         self.retried = False
         self.speed.on_chunk(now)
@@ -153,6 +161,16 @@ class Fetch:
             deadline = min(deadline, due_at)
         return deadline
 
+    def resume(self, now: float) -> None:
+        """Restart the time limit of a fetch that was parked."""
+        self.started_at = now
+
+    def slept(self, seconds: float) -> None:
+        """Postpone the timeouts by the time for which this node was suspended."""
+        self.started_at += seconds
+        for source in self.sources.values():
+            source.active_at += seconds
+
     # Sources
 
     def add_source(self, peer: PeerId, now: float, speed: LinkSpeed) -> None:
@@ -178,7 +196,7 @@ class Fetch:
         pending = source.pending
         source.requested = set()
         source.late = 0
-        source.speed.pending -= pending
+        source.speed.on_abandoned(pending)
         if may_return:
             remember(self.former, peer, source, self._limits.links_max)
         return pending
@@ -271,19 +289,9 @@ class Fetch:
                 ranges = _to_ranges(stragglers[-room:])[-RANGES_MAX:]
                 self.duplicates += sum(count for _, count in ranges)
         for first, count in ranges:
-            self._record_request(source, first, count, now)
+            source.on_request(first, count, now)
+            self._states[first : first + count] = [_REQUESTED] * count
         return ranges
-
-    def _record_request(self, source: FetchSource, first: int, count: int, now: float) -> None:
-        if not source.pending:
-            source.active_at = now
-            source.queued_ahead = source.speed.pending
-        if not source.speed.pending:
-            source.speed.active_at = now
-        source.speed.pending += count
-        source.requested.update(range(first, first + count))
-        source.total_requested += count
-        self._states[first : first + count] = [_REQUESTED] * count
 
     def _num_requests(self, index: int) -> int:
         return sum(index in source.requested for source in self.sources.values())

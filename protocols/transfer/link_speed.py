@@ -38,6 +38,20 @@ class LinkSpeed:
     worst_s: float = 0.0
     round_trip_s: float = 0.0
 
+    def on_request(self, count: int, now: float) -> None:
+        """Expect `count` more chunks. The time for which the link was idle is not a gap."""
+        if not self.pending:
+            self.active_at = now
+        self.pending += count
+
+    def on_abandoned(self, count: int) -> None:
+        """Stop expecting `count` of the pending chunks."""
+        self.pending -= count
+
+    def slept(self, seconds: float) -> None:
+        """Exclude the time for which this node was suspended from the current gap."""
+        self.active_at += seconds
+
     def on_chunk(self, now: float) -> None:
         """Record the arrival of a requested chunk."""
         gap_s = now - self.active_at

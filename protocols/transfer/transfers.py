@@ -152,7 +152,7 @@ class Transfers:
     def resume(self, digest: Digest, sources: list[PeerId], turn: Turn) -> None:
         """Continue a parked fetch. This requires `has_free_slot` and at least one source."""
         fetch = self.parked.pop(digest)
-        fetch.started_at = turn.now
+        fetch.resume(turn.now)
         self.fetching[digest] = fetch
         self.add_sources(digest, sources, turn)
 
@@ -299,11 +299,9 @@ class Transfers:
     def slept(self, seconds: float) -> None:
         """Postpone all timeouts by the time for which this node was suspended."""
         for speed in self._speeds.values():
-            speed.active_at += seconds
+            speed.slept(seconds)
         for fetch in self.fetching.values():
-            fetch.started_at += seconds
-            for source in fetch.sources.values():
-                source.active_at += seconds
+            fetch.slept(seconds)
         self._stalling = {key: due_at + seconds for key, due_at in self._stalling.items()}
 
     def _on_timeout(self, fetch: Fetch, peer: PeerId, now: float) -> None:
