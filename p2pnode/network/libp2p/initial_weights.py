@@ -36,6 +36,7 @@ from p2pnode.network.libp2p.host.host import ANSWER_S_MAX, FAULTS, temporary_str
 from p2pnode.network.libp2p.host.shaping import ByteMeter
 from p2pnode.network.libp2p.host.yamux import FRAME_BYTES, SafeStream
 from p2pnode.network.libp2p.links.engine import Engine
+from p2pnode.network.libp2p.links.frames import FrameReader
 from p2pnode.network.libp2p.links.handshake import (
     ACCEPTED,
     HEADER_ONLY,
@@ -47,7 +48,6 @@ from p2pnode.network.libp2p.links.handshake import (
     request_link,
     side_protocol,
 )
-from p2pnode.network.libp2p.links.link import FrameReader
 from p2pnode.network.libp2p.plain_dial import DialIdentity, dial_all
 from p2pnode.network.rate_limit import piece_bytes
 from p2pnode.network.transport import FetchResult, RunOffer, WeightsRequest

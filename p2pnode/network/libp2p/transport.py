@@ -30,7 +30,7 @@ from p2pnode.network.libp2p.host.host import get_yamux
 from p2pnode.network.libp2p.host.shaping import ByteMeter
 from p2pnode.network.libp2p.host.trio_thread import BridgeClosed, Mailbox, TrioThread
 from p2pnode.network.libp2p.initial_weights import fetch_over_link, serve_initial_weights
-from p2pnode.network.libp2p.links.engine import Engine
+from p2pnode.network.libp2p.links.engine import Engine, Service
 from p2pnode.network.libp2p.links.link import PeerLink
 from p2pnode.network.libp2p.links.state import EngineEvent
 from p2pnode.network.libp2p.services.autonat import AutoNat
@@ -135,10 +135,12 @@ class Libp2pTransport(Transport):
             meter=ByteMeter(rates),
             emit=lambda event: self._events.post(self._on_trio_event, event),
             wake_soon=self._calls.post,
+            on_bulk_room=lambda peer: self._events.post(self._on_bulk_room, peer),
+            dial_circuit=self._dial_circuit,
         )
         self._add_services(reachability, tag=self._admission.tag)
         if not isinstance(self._admission, OpenAdmission):
-            self._engine.services.append(
+            self._services.append(
                 partial(serve_initial_weights, self._engine, self._admission, lambda: self.offer)
             )
         self._mapping: PortMapping | None = None
@@ -161,7 +163,8 @@ class Libp2pTransport(Transport):
 
     async def _start_engine(self) -> None:
         await self._thread.start()
-        self._engine_task = asyncio.create_task(self._thread.call(self._engine.serve, self._listen))
+        serving = self._thread.call(self._engine.serve, self._listen, self._services)
+        self._engine_task = asyncio.create_task(serving)
         listening = asyncio.create_task(self._thread.call(self._engine.listening.wait))
         try:
             await asyncio.wait(
@@ -187,13 +190,12 @@ class Libp2pTransport(Transport):
                     await self._thread.call(self._nat.relays_tried.wait)
 
     def _add_services(self, reachability: Reachability, *, tag: str) -> None:
-        """Add the relay client and server, AutoNAT, hole punching and the DHT to the engine."""
+        """Create the relay client and server, AutoNAT, hole punching and the DHT."""
         engine = self._engine
         is_relay = reachability.relay
         self._via = tuple(map(_parse_relay_address, reachability.via))
         relay_client = RelayClient(engine)
         self._relay_client = relay_client
-        engine.dial_circuit = self._dial_circuit
         self._nat = AutoNat(
             engine,
             relay_client,
@@ -203,21 +205,21 @@ class Libp2pTransport(Transport):
             uses_public_network=bool(reachability.bootstrap),
         )
         self._circuits = LimitedCircuits(engine, relay_client, tag)
-        engine.services.append(self._circuits.run)
+        self._services: list[Service] = [self._circuits.run]
         self._public: PublicNetwork | None = None
         if reachability.bootstrap:
             self._public = PublicNetwork(
                 engine, self._nat, self._circuits, bootstrap=reachability.bootstrap, tag=tag
             )
-            engine.services.append(self._public.run)
+            self._services.append(self._public.run)
         self._hole_puncher = HolePuncher(engine, relay_client, self._nat.reachable)
         self._dht = DhtClient(engine, self._via, lambda: self.addresses, serves=is_relay)
-        engine.services += [relay_client.run, self._nat.run, self._hole_puncher.run, self._dht.run]
+        self._services += [relay_client.run, self._nat.run, self._hole_puncher.run, self._dht.run]
         self._relay: RelayServer | None = None
         if is_relay:
             limits = reachability.relay_limits
             self._relay = RelayServer(engine, lambda: self.addresses, limits)
-            engine.services.append(self._relay.run)
+            self._services.append(self._relay.run)
 
     async def _dial_circuit(self, address: str, peer: ID) -> SwarmConn:
         """Connect through a relay, or with its help if it is too limited. Runs in trio."""
@@ -294,7 +296,6 @@ class Libp2pTransport(Transport):
             case PeerUp(peer):
                 assert item.link is not None
                 self._links[peer] = item.link
-                item.link.bulk.on_room = lambda: self._events.post(self._on_bulk_room, peer)
             case Reachable(addresses) if self._on_event is not None:
                 self._addresses = addresses
             case PeerDown(peer):
@@ -322,10 +323,8 @@ class Libp2pTransport(Transport):
         return link is not None and link.bulk.has_frames
 
     def hangup(self, peer: PeerId, reason: str) -> None:
-        link = self._links.get(peer)
-        if link is not None and not link.closing:
-            link.closing = True
-            self._calls.post(link.close, reason)
+        if (link := self._links.get(peer)) is not None:
+            link.hangup(reason)
 
     async def stop(self) -> None:
         self._on_event = None

@@ -1,6 +1,6 @@
 """The trio side of the transport: runs the host, dials peers, and keeps one link per peer.
 
-The engine reaches asyncio only through `emit`. No peer's connection waits for another's.
+The engine reaches asyncio only through its callbacks. No peer's connection waits for another's.
 
 **Handshake.** The dialer opens the control and bulk streams and sends a hello (`handshake.py`). The
 listener's hello contains the number of its latest dial, which voids all of its dials up to that
@@ -52,6 +52,7 @@ from p2pnode.network.libp2p.host.tcp import SafeTCP
 from p2pnode.network.libp2p.links.connections import IdleConnections, log_fault, remote_address
 from p2pnode.network.libp2p.links.dial_errors import DialErrors, describe_dial_error
 from p2pnode.network.libp2p.links.dialer import AddressBackoff, CircuitDialer, happy_eyeballs
+from p2pnode.network.libp2p.links.frames import FrameReader
 from p2pnode.network.libp2p.links.handshake import (
     ACCEPTED,
     IN_USE,
@@ -63,7 +64,7 @@ from p2pnode.network.libp2p.links.handshake import (
     read_hello,
     request_link,
 )
-from p2pnode.network.libp2p.links.link import FrameReader, PeerLink, ReceiveQueue, WakeSoon
+from p2pnode.network.libp2p.links.link import PeerLink, ReceiveQueue, WakeSoon
 from p2pnode.network.libp2p.links.state import EngineEvent, InboundStreams, PendingDial
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.traffic import DataCap, Flow
@@ -91,10 +92,10 @@ class Engine:
         meter: Counts the bytes on all sockets.
         emit: Passes an event to the asyncio side.
         wake_soon: Schedules a call in the trio thread from the asyncio side.
+        on_bulk_room: Called with a peer whose bulk queue has room after a refusal.
+        dial_circuit: Dials a relayed address.
 
     Attributes:
-        services: The background services. Set these before `serve`.
-        dial_circuit: Dials a relayed address. Set this before `serve`.
         host: The current host.
         dial_errors: Why the addresses of peers without a link have failed.
     """
@@ -108,13 +109,14 @@ class Engine:
         meter: ByteMeter,
         emit: Callable[[EngineEvent], None],
         wake_soon: WakeSoon,
+        on_bulk_room: Callable[[PeerId], None],
+        dial_circuit: CircuitDialer,
     ) -> None:
         self.peer = Identity(seed).peer
         self.meter = meter
         self.tcp = SafeTCP(limits, meter)
         self.connections = IdleConnections(limits, self.tcp.limiter)
-        self.services: list[Service] = []
-        self.dial_circuit: CircuitDialer
+        self.dial_circuit = dial_circuit
         self.host: SafeHost
         self.dial_errors = DialErrors()
         self._admission = admission
@@ -123,7 +125,12 @@ class Engine:
         self._limits = limits
         self.emit = emit
         self._new_link = functools.partial(
-            PeerLink, limits=limits, meter=meter, wake_soon=wake_soon, on_frame=self._on_frame
+            PeerLink,
+            limits=limits,
+            meter=meter,
+            wake_soon=wake_soon,
+            on_frame=self._on_frame,
+            on_bulk_room=on_bulk_room,
         )
         self._nursery: trio.Nursery
         self._stopping = trio.Event()
@@ -142,8 +149,8 @@ class Engine:
 
     # The host
 
-    async def serve(self, listen: list[Multiaddr]) -> None:
-        """Run a host until `stop`, and replace it on the same ports if it fails.
+    async def serve(self, listen: list[Multiaddr], services: list[Service]) -> None:
+        """Run a host with `services` until `stop`, and replace it on the same ports if it fails.
 
         `listening` is set once the addresses are bound.
 
@@ -151,7 +158,7 @@ class Engine:
             ConfigError: The first host could not bind an address.
         """
         async with trio.open_nursery() as self._nursery:
-            failure = await self._run_host(listen)
+            failure = await self._run_host(listen, services)
             while failure is None and not self._stopping.is_set():
                 log.warning("the libp2p host failed; restarting it")
                 for link in self.links():
@@ -159,12 +166,14 @@ class Engine:
                 with trio.move_on_after(RESTART_S):
                     await self._stopping.wait()
                 if not self._stopping.is_set():
-                    await self._run_host(self.listen_addresses)
+                    await self._run_host(self.listen_addresses, services)
             self._nursery.cancel_scope.cancel()
         if failure is not None:
             raise failure
 
-    async def _run_host(self, listen: list[Multiaddr]) -> ConfigError | None:
+    async def _run_host(
+        self, listen: list[Multiaddr], services: list[Service]
+    ) -> ConfigError | None:
         """Run one host until it stops or fails. Return an error if it could not listen."""
         host = make_host(self._seed, self.tcp, self._limits)
         for protocol, handler in ((self._control, self._on_control), (self._bulk, self._on_bulk)):
@@ -182,12 +191,12 @@ class Engine:
                     address for listener in listeners for address in listener.get_addrs()
                 ]
                 self.listening.set()
-                async with trio.open_nursery() as services:
-                    for service in self.services:
-                        services.start_soon(self._run_service, service)
+                async with trio.open_nursery() as nursery:
+                    for service in services:
+                        nursery.start_soon(self._run_service, service)
                     await self._stopping.wait()
                     await self._close_links()
-                    services.cancel_scope.cancel()
+                    nursery.cancel_scope.cancel()
         except Exception:
             log.debug("the libp2p host failed", exc_info=True)
         return None
@@ -334,11 +343,11 @@ class Engine:
         if CIRCUIT in address:  # The relay may only have helped to punch a hole.
             address = remote_address(connection)
         address = f"{address}/p2p/{peer_text(peer)}"
-        link = self._new_link(peer, address, control=reader, bulk=bulk)
+        link = self._new_link(peer, address, remote, dialed=True, control=reader, bulk=bulk)
         while (relayed := self._links.get(peer)) is not None:  # This dial upgrades a relayed link.
             relayed.abort("replaced by a direct link")
             await relayed.done.wait()
-        self._start_link(link, remote, b"", dialed=True)
+        self._start_link(link, preamble=b"")
 
     def _make_hello(self, dial_number: int, credentials: bytes) -> LinkHello:
         upload, download = self.meter.announced_rates
@@ -348,14 +357,8 @@ class Engine:
 
     async def _on_bulk(self, stream: NetStream, connection: SwarmConn) -> None:
         inbound = self._inbound_streams.setdefault(connection, InboundStreams())
-        if inbound.bulk is not None:
-            await stream.reset()
-            return
-        inbound.bulk = stream
-        inbound.bulk_opened.set()
-        await connection.event_closed.wait()  # py-libp2p drops a stream when its handler returns.
-        # The stream references its connection, which would keep the weak key alive forever.
-        inbound.bulk = None
+        # py-libp2p drops a stream when its handler returns.
+        await inbound.hold_bulk(stream, until=connection.event_closed)
 
     async def _on_control(self, stream: NetStream, connection: SwarmConn) -> None:
         admitted = False
@@ -395,10 +398,11 @@ class Engine:
             pending.superseded = True
             pending.scope.cancel()
         self.tcp.limiter.mark_in_use(stream.get_remote_address())
-        link = self._new_link(peer, address, control=reader, bulk=inbound.bulk)
-        link.replaced_instances = replaced
+        link = self._new_link(
+            peer, address, hello, dialed=False, replaced=replaced, control=reader, bulk=inbound.bulk
+        )
         answer = self._make_hello(self._last_dial_number, reply)
-        self._start_link(link, hello, ACCEPTED + answer.encode(), dialed=False)
+        self._start_link(link, preamble=ACCEPTED + answer.encode())
         return True
 
     async def _resolve_conflicts(
@@ -421,12 +425,9 @@ class Engine:
                     self.emit(EngineEvent(IdentityShared(peer), link))
                     # A replaced process is dialing again, so two are running at once.
                     return IN_USE, replaced
-                if (
-                    hello.instance == link.remote_instance
-                    and hello.number <= link.remote_dial_number
-                ):
+                if hello.instance == link.hello.instance and hello.number <= link.hello.number:
                     return REFUSED, replaced  # The dial is void, or older than the link.
-                replaced = link.replaced_instances | ({link.remote_instance} - {hello.instance})
+                replaced = link.replaced_instances | ({link.hello.instance} - {hello.instance})
                 link.abort("the peer dialed again")
                 await link.done.wait()
             elif pending is not None and pending.hello_sent and self.peer < peer:
@@ -437,18 +438,13 @@ class Engine:
 
     # Open links
 
-    def _start_link(
-        self, link: PeerLink, remote: LinkHello, preamble: bytes, *, dialed: bool
-    ) -> None:
+    def _start_link(self, link: PeerLink, preamble: bytes) -> None:
         assert link.peer not in self._links, "at most one link per peer"
-        link.remote_instance = remote.instance
-        link.remote_dial_number = remote.number
-        link.dialed = dialed
-        link.apply_peer_rates(remote.upload, remote.download)
+        link.apply_peer_rates(link.hello.upload, link.hello.download)
         self._links[link.peer] = link
         self.dial_errors.clear(peer_text(link.peer))
         self.connections.mark_linked(link.connection)
-        self.emit(EngineEvent(PeerUp(link.peer, link.address, dialed), link))
+        self.emit(EngineEvent(PeerUp(link.peer, link.address, link.dialed), link))
         self._nursery.start_soon(self._run_link, link, preamble)
 
     async def _run_link(self, link: PeerLink, preamble: bytes) -> None:

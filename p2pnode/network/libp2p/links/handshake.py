@@ -17,7 +17,7 @@ from libp2p.custom_types import TProtocol
 from libp2p.io.exceptions import IOException
 
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, AdmissionCheck
-from p2pnode.network.libp2p.links.link import FrameReader
+from p2pnode.network.libp2p.links.frames import FrameReader
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.status.link_failures import LinkFailure
 

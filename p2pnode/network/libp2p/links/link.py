@@ -28,16 +28,15 @@ from p2pnode.network.libp2p.host.yamux import (
     FRAME_BYTES,
     LONG_FRAME_BYTES,
     SafeStream,
-    read_stream,
     write_stream,
 )
+from p2pnode.network.libp2p.links.frames import LENGTH_BYTES, READ_BYTES, FrameReader, FrameTooLong
+from p2pnode.network.libp2p.links.handshake import LinkHello
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.traffic import Flow, Traffic
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.status.link_failures import LinkFailure
 
-LENGTH_BYTES = 4
-READ_BYTES = 256 * 1024  # Size of one read. It needs fewer window updates than 64 KiB.
 # Memory overhead of a queued frame (measured: under 150), so that empty frames are limited too.
 FRAME_COST_BYTES = 256
 PIECE_BYTES = FRAME_BYTES  # 64 KiB would need two Noise messages, and halve the speed.
@@ -50,61 +49,13 @@ WakeSoon = Callable[[Callable[[], None]], None]
 log = logging.getLogger(__name__)
 
 
-class FrameTooLong(Exception):
-    """A peer announced a frame that is larger than its queue allows."""
-
-
-class FrameReader:
-    """Reads whole frames from a stream, at the rate that `shaper` allows if one is given."""
-
-    def __init__(self, stream: NetStream, shaper: LinkShaper | None = None) -> None:
-        self.stream = stream
-        self._shaper = shaper
-        self._scope = trio.CancelScope()  # Has the deadline of the current frame.
-        self._unread = bytearray()
-
-    async def _fill(self) -> None:
-        size = READ_BYTES
-        if self._shaper is not None:
-            size = await self._shaper.wait_to_read(self._scope)
-        data = await read_stream(self.stream, size)
-        if self._shaper is not None:
-            self._shaper.finished_read(len(data), self._scope)
-        if not data:
-            raise StreamEOF
-        self._unread += data
-
-    async def exactly(self, size: int) -> bytes:
-        """Read exactly `size` bytes. Raises StreamEOF or another IOException."""
-        while len(self._unread) < size:
-            await self._fill()
-        data = bytes(memoryview(self._unread)[:size])
-        del self._unread[:size]
-        return data
-
-    async def frame(self, bytes_max: int, seconds: float) -> bytes:
-        """Read the next frame. The timeout of `seconds` starts at its first byte.
-
-        Raises:
-            FrameTooLong: The frame is larger than `bytes_max`.
-            TooSlowError: The frame did not arrive in time.
-        """
-        if not self._unread:
-            await self._fill()
-        with trio.fail_after(seconds) as self._scope:
-            size = int.from_bytes(await self.exactly(LENGTH_BYTES), "big")
-            if size > bytes_max:
-                raise FrameTooLong(f"a frame of {size} bytes, above the cap of {bytes_max}")
-            return await self.exactly(size)
-
-
 class SendQueue:
     """Frames that are waiting to be written.
 
     Call `put` and `put_dropping` on the asyncio side, and the other methods on the trio side.
     """
 
-    def __init__(self, wake_soon: WakeSoon) -> None:
+    def __init__(self, wake_soon: WakeSoon, on_room: Callable[[], None] = lambda: None) -> None:
         self._wake_soon = wake_soon
         self._frames: deque[bytes] = deque()
         self._bytes_in = 0  # Only the asyncio side writes this.
@@ -113,7 +64,7 @@ class SendQueue:
         self._wakeup = trio.Event()
         # `on_room` is due at this many queued bytes. -1 means that no frame was refused.
         self._room_at = -1
-        self.on_room: Callable[[], None] = lambda: None  # Called on the trio side.
+        self._on_room = on_room  # Called on the trio side.
         self.dropped = 0
 
     def put(self, frame: bytes, bytes_max: int) -> bool:
@@ -179,7 +130,7 @@ class SendQueue:
             self._bytes_out += len(frame)
         if taken and self._bytes_in - self._bytes_out <= self._room_at:
             self._room_at = -1
-            self.on_room()
+            self._on_room()
         return taken
 
 
@@ -226,44 +177,47 @@ class PeerLink:
     Args:
         peer: The peer's id.
         address: The peer's multiaddr.
+        hello: The peer's hello. The dials of its process up to `hello.number` are void.
+        dialed: Whether this node dialed.
+        replaced: The peer's earlier processes whose links this one replaced.
         control: The reader of the control stream. It may have buffered bytes after the hello.
         bulk: The bulk stream.
         limits: The transport's limits.
         meter: The transport's byte meter.
         wake_soon: Schedules a call in the trio thread.
         on_frame: Called with each received frame and the queue that counts it.
+        on_bulk_room: Called on the trio side when the bulk queue has room after a refusal.
 
     Attributes:
-        remote_instance: Identifies the peer's process.
-        remote_dial_number: The peer's dials up to this number are void.
-        replaced_instances: The peer's earlier processes whose links this one replaced.
-        dialed: Whether this node dialed.
-        closing: Set by the asyncio side once it accepts no more frames for this link.
+        closing: True after `hangup`. The asyncio side then accepts no more frames for this link.
     """
 
     def __init__(
         self,
         peer: PeerId,
         address: str,
+        hello: LinkHello,
         *,
+        dialed: bool,
+        replaced: frozenset[bytes] = frozenset(),
         control: FrameReader,
         bulk: NetStream,
         limits: TransportLimits,
         meter: ByteMeter,
         wake_soon: WakeSoon,
         on_frame: Callable[[PeerLink, bytes, ReceiveQueue], None],
+        on_bulk_room: Callable[[PeerId], None],
     ) -> None:
         self.peer = peer
         self.address = address
         assert bulk.swarm_conn is not None
         self.connection: SwarmConn = bulk.swarm_conn
-        self.remote_instance = b""
-        self.remote_dial_number = 0
-        self.replaced_instances: frozenset[bytes] = frozenset()
-        self.dialed = False
+        self.hello = hello
+        self.dialed = dialed
+        self.replaced_instances = replaced
         self.done = trio.Event()
         self.control = SendQueue(wake_soon)
-        self.bulk = SendQueue(wake_soon)
+        self.bulk = SendQueue(wake_soon, partial(on_bulk_room, peer))
         self.closing = False
         self._wake_soon = wake_soon
         self._on_frame = on_frame
@@ -309,6 +263,12 @@ class PeerLink:
         """Close without sending the queued frames. The first reason given is kept."""
         self._reason = self._reason or reason
         self._scope.cancel()
+
+    def hangup(self, reason: str) -> None:
+        """Schedule `close`, once. Call this on the asyncio side."""
+        if not self.closing:
+            self.closing = True
+            self._wake_soon(partial(self.close, reason))
 
     def close(self, reason: str) -> None:
         """Send the queued frames, then close, within `hangup_s_max`."""

@@ -53,3 +53,14 @@ class InboundStreams:
     def __init__(self) -> None:
         self.bulk: NetStream | None = None
         self.bulk_opened = trio.Event()
+
+    async def hold_bulk(self, stream: NetStream, *, until: trio.Event) -> None:
+        """Keep the connection's first bulk stream until the event, and reset any other."""
+        if self.bulk is not None:
+            await stream.reset()
+            return
+        self.bulk = stream
+        self.bulk_opened.set()
+        await until.wait()
+        # The stream references its connection, which would keep the engine's weak key alive.
+        self.bulk = None
