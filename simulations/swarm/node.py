@@ -59,6 +59,7 @@ from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.observer import Observer
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
+from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.trainers import Trainers
 
 TICKS_AT_ONCE_MAX = 1000  # More ticks at one instant mean that the core's deadline is stuck.
@@ -93,6 +94,7 @@ class SimulatedNode:
         pace: Returns the duration of a number of local steps.
         disk: Its disk, with the writes of earlier incarnations.
         observer: Is notified of what the node does.
+        earlier_steps: The local steps of its earlier incarnations.
     """
 
     def __init__(
@@ -103,6 +105,7 @@ class SimulatedNode:
         pace: Callable[[int], float],
         disk: SimulatedDisk,
         observer: Observer[SimulatedNode],
+        earlier_steps: int,
     ) -> None:
         self.index = index
         self.peer = peer
@@ -120,7 +123,7 @@ class SimulatedNode:
         self.job_s = 0.0  # Its duration.
         self._deferred_events: list[Event] | None = None  # Not None while paused.
         self.steps_done = 0  # Since the last start.
-        self.steps_max = math.inf  # See `Learners.steps_max`.
+        self.steps_max = environment.trainers.steps_max(index) - earlier_steps
         self._next_tick_at = math.inf
         self._ticked_at = -1.0
         self._ticks = 0
@@ -130,6 +133,10 @@ class SimulatedNode:
         self.core: Core
         self._handle: Handler
         self.honest = True
+
+    def open_ledger(self, model: LedgerModel) -> None:
+        """Restore `model` from the disk, and run ledger jobs on it. Call this before `start`."""
+        self.ledger_jobs = SimulatedLedgerJobs(self, model, self.disk, self._pace)
 
     def start(self, core: Core, byzantine_handler: Handler | None = None) -> None:
         """Start with this core, and tick it at once."""

@@ -46,7 +46,6 @@ from p2pnode.simulations.swarm.tampering import (
     sybil_copies,
 )
 from p2pnode.simulations.training.learners import SWARM
-from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
 from p2pnode.simulations.training.zeroth_order import POISONER_SPEEDUP
 
 STEP_JITTER = 0.2  # The relative variation of the duration of a job.
@@ -129,23 +128,19 @@ class SimulatedSwarm:
         if index in scenario.poisoning and environment.learners.scalars is not None:
             factor /= POISONER_SPEEDUP
         step_pace = make_pace(scenario.step_s * factor, randomness)
+        earlier_steps = self._earlier_steps[index]
         node = self.nodes[index] = SimulatedNode(
-            index, self.keys[index].peer, environment, step_pace, disk, self.observer
+            index, self.keys[index].peer, environment, step_pace, disk, self.observer, earlier_steps
         )
-        node.steps_max = environment.trainers.steps_max(index) - self._earlier_steps[index]
         if incarnation == 1:
             # The initial weights can always be recreated.
             disk.add_checkpoint(SimulatedCheckpoint(at=environment.world.now, model=node.blob))
         environment.network.attach(node)
         if self._scenario.with_ledger:
-            node.ledger_jobs = SimulatedLedgerJobs(
-                node,
-                environment.learners.ledger_model(index, node.peer, incarnation),
-                disk,
-                step_pace,
-            )
+            model = environment.learners.ledger_model(index, node.peer, incarnation)
+            node.open_ledger(model)
             if scenario.is_planned:  # It resumes its plan.
-                node.ledger_jobs.model.local.steps = self._earlier_steps[index]
+                model.local.steps = earlier_steps
         core = self._make_core(node, incarnation)
         node.start(core, self._byzantine_handler(node, core))
         if self._world.now >= self.quiet_at:
