@@ -38,7 +38,6 @@ from p2pnode.protocols.api.events import (
     PeerUp,
     Tick,
 )
-from p2pnode.protocols.api.jobs import Terms
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
 from p2pnode.protocols.wire.members import Admission, Ban
@@ -73,6 +72,9 @@ class RefusedLink:
 class CoreDriver:
     """Connects one core to the node's components.
 
+    Args:
+        on_effect: Receives the effects that concern the node itself or its training loop.
+
     Attributes:
         links: The address of each connected peer.
         has_had_peer: Set once a member of the same run has become an active peer.
@@ -83,12 +85,11 @@ class CoreDriver:
         model_differences: For peers whose models compute another function, how they differ.
         merged_with: Authors of the last merge, whether or not it was kept.
         contributors: How often each member's updates, models or checkpoints were applied.
-        on_progress: Receives the effects of a planned run.
-        on_setup_checked: Receives the `difference` of that effect.
         checkpoint_events: The latest adoptions, rejections and rollbacks of ledger checkpoints.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_effect: Callable[[fx.Effect], None] = lambda effect: None) -> None:
+        self._on_effect = on_effect
         self.links: dict[PeerId, str] = {}
         self.errors = 0
         self.blobs_failure: str | None = None
@@ -106,9 +107,6 @@ class CoreDriver:
         self.merged_with: tuple[PeerId, ...] = ()
         self.contributors: dict[PeerId, int] = {}
         self.checkpoint_events = CheckpointEvents()
-        self.on_terms: Callable[[Terms], None] = lambda terms: None
-        self.on_progress: Callable[[fx.PaceChanged | fx.MeanReturned], None] = lambda effect: None
-        self.on_setup_checked: Callable[[str], None] = lambda difference: None
         self.has_had_peer = asyncio.Event()
         self._unconnected = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -215,16 +213,14 @@ class CoreDriver:
         effects: list[fx.Effect] = []
         try:
             effects = parts.core.handle(event, time.monotonic())
-        except Exception:  # An internal error must not drop the links to other peers.
-            self.errors += 1
+        except Exception as error:  # An internal error must not drop the links to other peers.
             self._no_tick_before = time.monotonic() + ERROR_PAUSE_S
-            log.exception("the core failed on %s", type(event).__name__)
+            self.record_error(f"the core failed on {type(event).__name__}", error)
         for effect in effects:
             try:
                 self.carry_out(parts, effect)
-            except Exception:
-                self.errors += 1
-                log.exception("%s failed", type(effect).__name__)
+            except Exception as error:
+                self.record_error(f"{type(effect).__name__} failed", error)
         if isinstance(event, PeerDown):
             self.links.pop(event.peer, None)
             if not self.links:
@@ -288,12 +284,8 @@ class CoreDriver:
                 parts.transport.dial(target, addresses)
             case fx.Hangup(peer, reason):
                 parts.transport.hangup(peer, reason)
-            case fx.TermsChanged(terms):
-                self.on_terms(terms)
-            case fx.PaceChanged() | fx.MeanReturned():
-                self.on_progress(effect)
-            case fx.SetupChecked(difference):
-                self.on_setup_checked(difference)
+            case fx.TermsChanged() | fx.PaceChanged() | fx.MeanReturned() | fx.SetupChecked():
+                self._on_effect(effect)
             case fx.StoreRecord():
                 self._store_record(effect, parts)
             case fx.Report():
@@ -354,6 +346,11 @@ class CoreDriver:
             return False
 
     # Interface for the components
+
+    def record_error(self, message: str, error: BaseException) -> None:
+        """Count and log an unexpected exception."""
+        self.errors += 1
+        log.error(message, exc_info=error)
 
     def is_banned(self, core: CoreStatus) -> bool:
         """Return True if a member reports that this node is banned, and none works with it."""
@@ -418,5 +415,4 @@ class CoreDriver:
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self.errors += 1
-            log.error("a background task of the node failed", exc_info=error)
+            self.record_error("a background task of the node failed", error)

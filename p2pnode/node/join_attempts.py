@@ -51,9 +51,19 @@ class JoinAttempts:
         if len(self._failed) < FAILED_MAX:
             self._failed.update(addresses)
 
+    def record_wait(self, access: Access, activity: str) -> None:
+        """Record what the startup is waiting for, until `end_wait`."""
+        self.waiting = JoinStatus(reach=join_reach(access), error=activity)
+
+    def end_wait(self) -> None:
+        self.waiting = None
+
     def record_download(self, received: int, size: int) -> None:
         """Record how many bytes of the initial weights have arrived. Any thread may call this."""
         self.downloads = (DownloadStatus(digest="", size=size, chunks=received, chunks_total=size),)
+
+    def end_download(self) -> None:
+        self.downloads = ()
 
     def status(self, access: Access | OpenAccess) -> JoinStatus | None:
         """Return the attempts to reach the node's join addresses, or None once it is admitted."""

@@ -54,7 +54,7 @@ from p2pnode.node.weights import (
     encode_inputs,
 )
 from p2pnode.notices import printable
-from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
+from p2pnode.protocols.api.effects import Effect, PaceChanged, SetupChecked
 from p2pnode.protocols.api.events import (
     Activity,
     ActivityChanged,
@@ -157,9 +157,7 @@ class Node:
         self._stack = AsyncExitStack()
         self._member: MemberComponents | None = None
         self._parts: Components | None = None  # The same object, if the node has a model.
-        self._driver = CoreDriver()
-        self._driver.on_progress = self._on_progress
-        self._driver.on_setup_checked = self._on_setup_checked
+        self._driver = CoreDriver(self._on_effect)
         self._refusal: ConfigError | None = None
         self._failure: P2PNodeError | None = None
         self._pace = OPEN_ENDED
@@ -170,7 +168,7 @@ class Node:
         self._early_stop: asyncio.Task[None] | None = None
         self._reports = ReportStream()
         self._created_at = time.monotonic()
-        self._alert_log = AlertLog()
+        self._alert_log = AlertLog(self._on_alert)
         self._version: ModelVersion | None = None  # It outlasts the components.
         self._final_status: NodeStatus | None = None
         self._startup: asyncio.Task[None] | None = None
@@ -250,8 +248,8 @@ class Node:
     def _start_learning(self, parts: Components) -> None:
         driver = self._driver
         self._version = parts.jobs.progress.version
-        parts.jobs.progress.run_id = parts.run.id
-        parts.jobs.checkpoints.is_enabled = not self._entry.is_finished
+        if self._entry.is_finished:
+            parts.jobs.checkpoints.keep_last()
         evaluations = self._evaluations = EvaluationExchange(
             parts,
             snapshot=driver.snapshot,
@@ -271,7 +269,7 @@ class Node:
             self._save_contacts_forever(parts),
             self._log_alerts_forever(),
             parts.metrics.run(lambda: measurements(parts, self.report(), driver.errors)),
-            parts.history.run(lambda: history_figures(parts, self.report())),
+            parts.history.run(lambda: history_figures(parts, self.report()), self._is_idle),
         ):
             driver.spawn(work)
         if parts.intake is not None or parts.config.evaluate_only:
@@ -419,16 +417,18 @@ class Node:
             await asyncio.sleep(ALERT_CHECK_INTERVAL_S)
             try:
                 self._check_alerts()
-            except Exception:
+            except Exception as error:
                 if not is_failing:
-                    self._driver.errors += 1
-                    log.exception("the alerts can't be checked")
+                    self._driver.record_error("the alerts can't be checked", error)
                 is_failing = True
             else:
                 is_failing = False
 
     def _check_alerts(self) -> None:
         self.status()
+
+    def _on_alert(self, alert: Alert) -> None:
+        """Let a subclass show an alert that has just been logged."""
 
     async def _record_first_peer(self, parts: Components) -> None:
         """Save at once what a member needs to return to its partners after a crash."""
@@ -483,24 +483,23 @@ class Node:
         if setup is not None and self.config.mode == "sparse":
             self._driver.post_event(SetupMeasured(setup))
 
-    def _on_setup_checked(self, difference: str) -> None:
-        if difference:
-            remedy = "or set sparse.check_setup = false"
-            if self._running.intake is not None:
-                samples = self.config.data_dir / SAMPLES_FILE
-                remedy = f"without {samples} if the stored samples are wrong, {remedy}"
-            self._refusal = setup_mismatch(difference, remedy=remedy)
-            self._stop_early()
-
     def _check_not_refused(self) -> None:
         if self._refusal is not None:
             raise self._not_running()
 
-    def _on_progress(self, effect: PaceChanged | MeanReturned) -> None:
-        if isinstance(effect, PaceChanged):
-            if effect.pace.is_over and not self._pace.is_over:
-                self._driver.spawn(self._end_run(self._running))
-            self._follow_pace(effect.pace)
+    def _on_effect(self, effect: Effect) -> None:
+        match effect:
+            case PaceChanged(pace):
+                if pace.is_over and not self._pace.is_over:
+                    self._driver.spawn(self._end_run(self._running))
+                self._follow_pace(pace)
+            case SetupChecked(difference) if difference:
+                remedy = "or set sparse.check_setup = false"
+                if self._running.intake is not None:
+                    samples = self.config.data_dir / SAMPLES_FILE
+                    remedy = f"without {samples} if the stored samples are wrong, {remedy}"
+                self._refusal = setup_mismatch(difference, remedy=remedy)
+                self._stop_early()
 
     def _follow_pace(self, pace: Pace) -> None:
         """Save the run's members when they change, so that they are expected after a crash."""
@@ -709,12 +708,14 @@ class Node:
         )
         self._allow_steps()
 
+    def _is_idle(self) -> bool:
+        reasons = (self._running.intake, self._evaluations)
+        return self.config.evaluate_only or any(reason and reason.is_idle for reason in reasons)
+
     def _allow_steps(self) -> None:
         """Stop or resume local steps, according to a pause, a hold and the reasons to idle."""
         parts = self._running
-        reasons = (parts.intake, self._evaluations)
-        is_idle = parts.config.evaluate_only or any(reason and reason.is_idle for reason in reasons)
-        parts.history.is_idle = is_idle
+        is_idle = self._is_idle()
         if parts.ledger_writer is not None:
             progress = parts.jobs.progress
             has_no_samples = parts.intake and parts.intake.state is TrainerState.NO_SAMPLES

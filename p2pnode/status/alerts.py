@@ -138,12 +138,12 @@ class AlertTracker:
 class AlertLog:
     """Logs each alert when it appears and when it clears.
 
-    Attributes:
+    Args:
         on_raised: Called with each alert that appears.
     """
 
-    def __init__(self) -> None:
-        self.on_raised: Callable[[Alert], None] = lambda alert: None
+    def __init__(self, on_raised: Callable[[Alert], None] = lambda alert: None) -> None:
+        self._on_raised = on_raised
         self._tracker = AlertTracker()
 
     def update(self, alerts: Iterable[Alert]) -> None:
@@ -153,11 +153,11 @@ class AlertLog:
             log.info("cleared: %s [%s]", alert.message, alert.code)
         for alert in raised:
             log.log(alert.severity.log_level, "%s", alert)
-            self.on_raised(alert)
+            self._on_raised(alert)
 
     def log_final(self, alerts: Iterable[Alert]) -> None:
         """Log those of `alerts` that are new when the node stops. Nothing is logged as cleared."""
         raised, _ = self._tracker.update(alerts)
         for alert in raised:
             log.log(alert.severity.log_level, "%s", alert)
-            self.on_raised(alert)
+            self._on_raised(alert)

@@ -38,9 +38,6 @@ class AlertReporter:
         send: Passes an event to the loop.
         log_path: The file with the node's whole log.
         has_peer_finished: Returns True if another member has published its last update.
-
-    Attributes:
-        expects_peers: Clear this when the loop ends. Peers leave too, which needs no alert.
     """
 
     def __init__(
@@ -49,7 +46,6 @@ class AlertReporter:
         log_path: Path,
         has_peer_finished: Callable[[], bool],
     ) -> None:
-        self.expects_peers = True
         self._send = send
         self._log_path = log_path
         self._has_peer_finished = has_peer_finished
@@ -70,9 +66,12 @@ class AlertReporter:
                 self._last_event = event.number
                 self._show(event.message)
 
-    def on_alert(self, alert: Alert) -> None:
-        """Show an alert that has just appeared, unless it would be a repetition."""
-        if not self._is_news(alert):
+    def on_alert(self, alert: Alert, *, expects_peers: bool) -> None:
+        """Show an alert that has just appeared, unless it would be a repetition.
+
+        `expects_peers` is False while the loop joins or ends, when absent peers need no alert.
+        """
+        if not self._is_news(alert, expects_peers=expects_peers):
             return
         if alert.severity is Severity.INFO or alert.code in _ABOUT_A_MEMBER:
             self._shown_subjects[alert.code].add(alert.subject)
@@ -116,13 +115,13 @@ class AlertReporter:
             self._shown_partners.update(new)
             self._show(f"receiving updates from {list_names([partners[peer] for peer in new])}")
 
-    def _is_news(self, alert: Alert) -> bool:
+    def _is_news(self, alert: Alert, *, expects_peers: bool) -> bool:
         if alert.code is AlertCode.NO_PEERS:
-            return self.expects_peers and not self._has_shown_no_peers
+            return expects_peers and not self._has_shown_no_peers
         if alert.code is AlertCode.MEMBER_REFUSED:
             return self._has_new_subject(alert, PARTNERS_MAX)
         if alert.code is AlertCode.MEMBER_ABSENT:
-            return self.expects_peers and self._has_new_subject(alert, PARTNERS_MAX)
+            return expects_peers and self._has_new_subject(alert, PARTNERS_MAX)
         if alert.code in (AlertCode.RUN_WAITING, AlertCode.MEMBER_OFFLINE):
             return False  # The loop shows its own waits, and an absence once it affects the model.
         if alert.code is AlertCode.UPNP_FAILED:

@@ -41,7 +41,13 @@ from p2pnode.node.for_loop.catch_up import CatchUp
 from p2pnode.node.node import Node, not_running, setup_mismatch
 from p2pnode.node.startup.run_entry import RunRequest
 from p2pnode.node.trainers.attached import AttachedLoop, LoopChannel
-from p2pnode.protocols.api.effects import MeanReturned, PaceChanged, TermsChanged
+from p2pnode.protocols.api.effects import (
+    Effect,
+    MeanReturned,
+    PaceChanged,
+    SetupChecked,
+    TermsChanged,
+)
 from p2pnode.protocols.api.events import (
     Activity,
     Finish,
@@ -52,6 +58,7 @@ from p2pnode.protocols.api.events import (
 )
 from p2pnode.protocols.api.jobs import Request, Terms
 from p2pnode.protocols.records.statistics_mode import StatisticsStatus
+from p2pnode.status.alerts import Alert
 from p2pnode.status.node import NodeState
 from p2pnode.status.progress import SwarmProgress, collect_progress
 from p2pnode.storage.directory import LOG_FILE
@@ -77,15 +84,13 @@ class LoopNode(Node):
         super().__init__(start.config, trainer=trainer, on_stop_request=stop)
         log_path = start.config.data_dir / LOG_FILE
         self.reporter = AlertReporter(self._send, log_path, self._has_peer_finished)
-        self._alert_log.on_raised = self.reporter.on_alert
         self._has_model = start.has_model
         self._channel = channel
         self._stop = stop
         self._terms = Terms(first=0, count=0)
-        self._driver.on_terms = self._send_terms
         self._mean: asyncio.Future[MeanReturned] | None = None
         self._setup_checked = asyncio.Event()
-        self.reporter.expects_peers = False  # `join` reports its own waits.
+        self._expects_peers = False  # `join` reports its own waits.
         self._request = RunRequest(
             continue_finished=start.continue_finished,
             min_members=start.min_members,
@@ -115,7 +120,7 @@ class LoopNode(Node):
         """Carry out any call except `StartNode`, and return the result that it declares."""
         match call:
             case StopNode():
-                self.reporter.expects_peers = False
+                self._expects_peers = False
                 self._stop()
                 self.reporter.on_status(self.status())
             case ReadStatus():
@@ -143,7 +148,7 @@ class LoopNode(Node):
                 self._driver.post_event(MeanCalled(layout, weight, values))
                 return await self._mean
             case FinishUpdates(will_resume):
-                self.reporter.expects_peers = False
+                self._expects_peers = False
                 self._driver.post_event(Finish(will_resume))
             case SaveCheckpoint():
                 await self.checkpoint()
@@ -167,13 +172,6 @@ class LoopNode(Node):
         """See `Node.stop`. The loop has received a refusal already."""
         await self._wind_down()
 
-    def _on_setup_checked(self, difference: str) -> None:
-        """The loop stops a refused node."""
-        if difference:
-            remedy = 'or pass config={"sparse.check_setup": False}'
-            self._refusal = setup_mismatch(difference, remedy=remedy)
-        self._setup_checked.set()
-
     def _send(self, event: NodeEvent) -> None:
         self._channel.send(encode_frame(["event", type(event).__name__, event]))
 
@@ -183,14 +181,25 @@ class LoopNode(Node):
             terms = replace(terms, count=0, is_finishing=False)
         self._send(TermsChanged(terms))
 
-    def _on_progress(self, effect: PaceChanged | MeanReturned) -> None:
-        if isinstance(effect, PaceChanged):
-            if effect.pace.is_ending and not (self._pace.is_ending or self._entry.is_finished):
-                self._send(Notice(RUN_WAS_ENDED))
-            self._follow_pace(effect.pace)
-            self._send(effect)
-        elif self._mean is not None and not self._mean.done():
-            self._mean.set_result(effect)
+    def _on_effect(self, effect: Effect) -> None:
+        match effect:
+            case TermsChanged(terms):
+                self._send_terms(terms)
+            case PaceChanged(pace):
+                if pace.is_ending and not (self._pace.is_ending or self._entry.is_finished):
+                    self._send(Notice(RUN_WAS_ENDED))
+                self._follow_pace(pace)
+                self._send(effect)
+            case MeanReturned() if self._mean is not None and not self._mean.done():
+                self._mean.set_result(effect)
+            case SetupChecked(difference):
+                if difference:  # The loop stops a refused node.
+                    remedy = 'or pass config={"sparse.check_setup": False}'
+                    self._refusal = setup_mismatch(difference, remedy=remedy)
+                self._setup_checked.set()
+
+    def _on_alert(self, alert: Alert) -> None:
+        self.reporter.on_alert(alert, expects_peers=self._expects_peers)
 
     def _check_alerts(self) -> None:
         if self.state is NodeState.RUNNING:
@@ -225,7 +234,7 @@ class LoopNode(Node):
                 await entry.record(RunState.JOINING)
             raise
         await entry.begin()
-        self.reporter.expects_peers = True
+        self._expects_peers = True
 
     async def _save_final_checkpoint(self, parts: Components, settled: bool) -> None:
         """Also fetch the loop's last metrics, with which its learning curve must end."""

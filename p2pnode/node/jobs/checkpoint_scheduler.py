@@ -27,7 +27,7 @@ class CheckpointScheduler:
     In the ledger modes, each checkpoint follows a write of the sum. The limits cover both.
 
     Attributes:
-        is_enabled: Clear this to keep the last checkpoint, as that of a finished run.
+        is_enabled: False after `keep_last`.
         unsaved_steps: Local steps since the last checkpoint.
     """
 
@@ -71,6 +71,10 @@ class CheckpointScheduler:
         is_due_by_steps = 0 < self._config.checkpoint_every_steps <= self.unsaved_steps
         is_allowed = self.is_enabled and now >= self._not_before
         return is_allowed and (is_due_by_steps or self._is_requested or now >= self._due_at)
+
+    def keep_last(self) -> None:
+        """Write no more checkpoints, because the last one holds a run's final model."""
+        self.is_enabled = False
 
     def request(self) -> None:
         """Have the next checkpoint written as soon as the limit on time allows."""

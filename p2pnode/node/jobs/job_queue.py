@@ -84,6 +84,7 @@ class JobQueue:
         post_event: Passes a job's result to the core.
         snapshot: Returns the core's status.
         ledger_jobs: Runs the jobs of the ledger modes.
+        run_id: Identifies the run in the metadata of model files.
     """
 
     def __init__(
@@ -97,9 +98,10 @@ class JobQueue:
         post_event: Callable[[Event], None],
         snapshot: Callable[[], CoreStatus],
         ledger_jobs: LedgerJobs,
+        run_id: bytes = b"",
     ) -> None:
         self.ledger_jobs = ledger_jobs
-        self.progress = TrainingProgress(ready, snapshot)
+        self.progress = TrainingProgress(ready, snapshot, run_id)
         self.checkpoints = CheckpointScheduler(config, trainer, checkpoint_writer, self.progress)
         self._runner = JobRunner(
             config,

@@ -104,7 +104,7 @@ class JobRunner:
             back_off: Waits for a number of seconds. It is called while training keeps diverging.
         """
         if not isinstance(job, Fingerprint | SaveSum | Inspect):
-            self._progress.metrics.tested = False
+            self._progress.metrics.record_change()
         match job:
             case TrainModel():
                 await self._train(job, back_off)
@@ -198,7 +198,7 @@ class JobRunner:
         steps_taken = max(1, result.steps - self._ledger_jobs.steps)
         failure = self._ledger_jobs.record_round(terms, result)
         self._progress.set_failure(FailureKind.DIVERGENCE, failure)
-        self._progress.metrics.tested = False
+        self._progress.metrics.record_change()
         self._progress.spent_s["learning"] += result.seconds
         self._count_steps(steps_taken)
 

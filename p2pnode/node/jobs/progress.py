@@ -66,6 +66,10 @@ class ModelMetrics:
         if result.trouble:
             self.trouble = f"test data: {result.trouble}"
 
+    def record_change(self) -> None:
+        """Mark the last evaluation as outdated."""
+        self.tested = False
+
     def record_data(self, result: ModelTrained | StepsTaken) -> None:
         """Keep the latest number of samples, and the latest problem with them."""
         self.samples = result.samples or self.samples
@@ -95,13 +99,12 @@ class TrainingProgress:
         model_digest: Digest of the model that the trainer published last.
         model_size: Size of that model in bytes.
         spent_s: Total seconds spent on local steps, and on publishing and merging.
-        run_id: Identifies the run in the metadata of model files.
         failures: The reason for each ongoing failure, oldest first.
     """
 
-    def __init__(self, ready: Ready, core_status: Callable[[], CoreStatus]) -> None:
+    def __init__(self, ready: Ready, core_status: Callable[[], CoreStatus], run_id: bytes) -> None:
         self._core_status = core_status
-        self.run_id = b""
+        self._run_id = run_id
         self.is_private = ready.is_private
         self.is_paused = False
         self.version = ModelVersion()
@@ -115,7 +118,7 @@ class TrainingProgress:
     def model_metadata(self) -> dict[str, str]:
         """Return metadata for a model file. The training process adds the steps and the schema."""
         status = self._core_status()
-        record = run_metadata(self.run_id, contributions(members_of(status)))
+        record = run_metadata(self._run_id, contributions(members_of(status)))
         return {"sequence": str(status.sequence), "age": str(status.age), **record}
 
     def set_failure(self, kind: FailureKind, reason: str) -> None:

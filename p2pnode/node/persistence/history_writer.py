@@ -37,9 +37,6 @@ class HistoryWriter:
         node: The node's identity.
         directory: The run's directory.
         learning_log: Logs the progress that the rows record.
-
-    Attributes:
-        is_idle: True while the node has nothing to learn.
     """
 
     def __init__(self, node: NodeInfo, directory: Path, learning_log: LearningLog) -> None:
@@ -53,7 +50,6 @@ class HistoryWriter:
         self._spent_s: dict[str, float] = {}  # As of the last evaluation.
         self._has_news = asyncio.Event()
         self._write_lock = threading.Lock()  # A write continues after its caller is canceled.
-        self.is_idle = False
         self.failure: str | None = None  # The error of the last write.
 
     def record_evaluation(self, figures: Figures, spent_s: Mapping[str, float]) -> None:
@@ -90,8 +86,13 @@ class HistoryWriter:
         if self._authors:
             self._has_news.set()
 
-    async def run(self, measure: Callable[[], Figures]) -> None:
-        """Write until canceled. `measure` returns the node's current figures."""
+    async def run(self, measure: Callable[[], Figures], is_idle: Callable[[], bool]) -> None:
+        """Write until canceled.
+
+        Args:
+            measure: Returns the node's current figures.
+            is_idle: Returns True while the node has nothing to learn.
+        """
         self._add_row("start", measure())
         while True:
             with suppress(TimeoutError):
@@ -100,11 +101,11 @@ class HistoryWriter:
             self._has_news.clear()
             figures = measure()
             self._learning_log.log_if_due(figures)
-            self._add_summary_row(figures)
+            self._add_summary_row(figures, IDLE_EXCHANGE_S if is_idle() else EXCHANGE_S)
             await self.write()
             await asyncio.sleep(PAUSE_S)
 
-    def _add_summary_row(self, figures: Figures) -> None:
+    def _add_summary_row(self, figures: Figures, exchange_s: float) -> None:
         """Add a row that summarizes merges or traffic. Only evaluations have losses and metrics."""
         counts = {
             key: value
@@ -114,9 +115,7 @@ class HistoryWriter:
         if self._authors:
             self._add_row("merge", {**counts, "from": _names(self._authors)})
             self._authors = {}
-        elif time.monotonic() - self._last_row_at >= (
-            IDLE_EXCHANGE_S if self.is_idle else EXCHANGE_S
-        ):
+        elif time.monotonic() - self._last_row_at >= exchange_s:
             self._add_row("exchange", counts)
 
     def _add_row(self, event: str, figures: Figures) -> None:

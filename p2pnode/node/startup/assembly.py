@@ -460,7 +460,7 @@ class NodeBuilder:
             core_status=self._driver.snapshot,
             saved_state=lambda: core.saved_state(time.monotonic()),
         )
-        jobs = self._training_queue(services, core, checkpoints)
+        jobs = self._training_queue(services, core, checkpoints, run)
         learning_log = LearningLog(
             metric=ready.metric,
             is_share=ready.is_share,
@@ -491,7 +491,7 @@ class NodeBuilder:
         )
 
     def _training_queue(
-        self, services: _Services, core: Core, checkpoints: CheckpointWriter
+        self, services: _Services, core: Core, checkpoints: CheckpointWriter, run: Run
     ) -> JobQueue:
         ready = services.ready
         ledger_mode = core.mode(LedgerMode)
@@ -513,6 +513,7 @@ class NodeBuilder:
             post_event=self._driver.post_event,
             snapshot=self._driver.snapshot,
             ledger_jobs=ledger_jobs,
+            run_id=run.id,
         )
 
 

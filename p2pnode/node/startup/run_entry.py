@@ -27,7 +27,6 @@ from p2pnode.network.access.joining import refusal_hint
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.transport import FetchResult, RunOffer, Transport, WeightsRequest
 from p2pnode.node.driver import CoreDriver
-from p2pnode.node.join_attempts import join_reach
 from p2pnode.node.persistence.disk_writer import DiskWriter
 from p2pnode.node.startup.patience import (
     CONNECT_S_MAX,
@@ -60,7 +59,7 @@ from p2pnode.protocols.wire.messages import (
     RunStage,
     truncate_text,
 )
-from p2pnode.status.network import AccessState, JoinStatus
+from p2pnode.status.network import AccessState
 from p2pnode.status.node import RefusalKind
 from p2pnode.status.reach import describe_no_response, list_endpoints
 from p2pnode.storage import checkpoints, durable
@@ -334,7 +333,7 @@ class RunEntry:
             log.warning("%s; training alone", error)
             choice = Lead(resumes=True, followers=0)
         finally:
-            self._driver.join_attempts.waiting = None
+            self._driver.join_attempts.end_wait()
         await self.lead(resumes=choice.resumes or not proposal.run)
         if not choice.followers:
             self.may_have_peers = False
@@ -364,8 +363,7 @@ class RunEntry:
             elif self._has_heard_all(core, time.monotonic() - started_at):
                 return choice
             if activity:
-                waiting = JoinStatus(reach=join_reach(access), error=activity)
-                self._driver.join_attempts.waiting = waiting
+                self._driver.join_attempts.record_wait(access, activity)
                 patience.check(activity)
             await asyncio.sleep(POLL_INTERVAL_S)
 
@@ -548,7 +546,7 @@ class RunEntry:
         finally:
             download.cancel()
             await asyncio.wait((download,))
-            attempts.downloads = ()
+            attempts.end_download()
 
     async def _open(
         self,

@@ -71,7 +71,7 @@ def test_logs_a_training_failure_that_an_earlier_one_hides(
 ) -> None:
     ready: Any = SimpleNamespace(is_private=False, steps=0, digest=b"", size=0)
     unused: Any = None
-    progress = TrainingProgress(ready, unused)
+    progress = TrainingProgress(ready, unused, run_id=b"")
     for _ in range(2):
         progress.set_failure(FailureKind.DIVERGENCE, "training diverges")
         progress.set_failure(FailureKind.TRAINED_MODEL_WRITE, "no space left")

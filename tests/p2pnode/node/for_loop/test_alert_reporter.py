@@ -38,13 +38,13 @@ class Loop:
     def __init__(self) -> None:
         self.events: list[NodeEvent] = []
         self.reporter = AlertReporter(self.events.append, Path("node.log"), lambda: False)
-        self._alert_log = AlertLog()
-        self._alert_log.on_raised = self.reporter.on_alert
+        self.trains = True
+        self._alerts = AlertLog(lambda new: self.reporter.on_alert(new, expects_peers=self.trains))
 
     def observe(self, *statuses: NodeStatus) -> list[str]:
         """Return the codes of all alerts that have been shown after these statuses."""
         for status in statuses:
-            self._alert_log.update(status.alerts)
+            self._alerts.update(status.alerts)
             self.reporter.on_status(status)
         return re.findall(r"(?m)\[([a-z-]+)\]$", "\n".join(self.lines))
 
@@ -65,7 +65,7 @@ def test_shows_each_absent_member_once_while_the_loop_trains() -> None:
     )
     assert loop.observe(bob, status_with(), bob) == [AlertCode.MEMBER_ABSENT]
     assert loop.observe(carol) == 2 * [AlertCode.MEMBER_ABSENT]
-    loop.reporter.expects_peers = False
+    loop.trains = False
     assert loop.observe(dave) == 2 * [AlertCode.MEMBER_ABSENT]
 
 
@@ -95,7 +95,7 @@ def test_shows_each_refused_member_once() -> None:
 
 def test_shows_all_alerts_but_the_lack_of_peers_when_the_loop_ends() -> None:
     loop = Loop()
-    loop.reporter.expects_peers = False
+    loop.trains = False
     status = status_with(strides={"consecutive_drops": 12}, peers=0, uptime_s=100.0)
     assert loop.observe(status) == [AlertCode.ROUNDS_DROPPED]
 
@@ -103,7 +103,7 @@ def test_shows_all_alerts_but_the_lack_of_peers_when_the_loop_ends() -> None:
 def test_repeats_the_lack_of_peers_only_after_a_peer_was_connected() -> None:
     loop = Loop()
     alone = status_with(peers=0, uptime_s=100.0)
-    loop.reporter.on_alert(no_peers_alert(alone))  # Before the grace period has ended.
+    loop.reporter.on_alert(no_peers_alert(alone), expects_peers=True)  # Within the grace period.
     assert loop.observe(alone) == [AlertCode.NO_PEERS]
     assert loop.observe(status_with(), alone) == [AlertCode.NO_PEERS] * 2
 
