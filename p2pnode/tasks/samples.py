@@ -8,7 +8,7 @@ it is left out of its batch and recorded in `Samples.unreadable`.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -70,7 +70,6 @@ class Samples:
 
     Attributes:
         unreadable: The samples that could not be read so far, with the reason for each.
-        left_out: The samples that `batches` and `kept` skip, with the reason for each.
         is_whole: True if the data is held in tensors, not in a `Dataset`.
     """
 
@@ -87,7 +86,7 @@ class Samples:
         self.device = device
         self.workers = workers
         self.unreadable: dict[int, str] = {}
-        self.left_out: dict[int, str] = {}
+        self._left_out: dict[int, str] = {}
         self.is_whole = isinstance(data, tuple)
         self._data: Any = detached(data) if isinstance(data, tuple) else data
         if self.is_whole and sum(part.nbytes for part in tensors_in(data)) <= DEVICE_BYTES_MAX:
@@ -127,14 +126,32 @@ class Samples:
             )
             yield from map(self._accept, loader)
 
+    @property
+    def left_out(self) -> Mapping[int, str]:
+        """The samples that `batches` and `kept` skip, with the reason for each."""
+        return self._left_out
+
+    def leave_out(self, reasons: Mapping[int, str]) -> None:
+        """Add samples to `left_out`."""
+        self._left_out.update(reasons)
+
+    def keep_all(self) -> None:
+        """Use the samples in `left_out` again."""
+        self._left_out.clear()
+
+    def record_unreadable(self, index: int, reason: str) -> None:
+        """Add a sample to `unreadable`, unless that is full."""
+        if len(self.unreadable) < FAULTS_MAX:
+            self.unreadable.setdefault(index, reason)
+
     def kept(self, indices: Indices) -> list[int]:
         """Return the `indices` that are not in `left_out`."""
-        return [index for index in map(int, indices) if index not in self.left_out]
+        return [index for index in map(int, indices) if index not in self._left_out]
 
     @property
     def trouble(self) -> str:
         """A message about the samples that are not used. Empty if there are none."""
-        faults = {**self.unreadable, **self.left_out}
+        faults = {**self.unreadable, **self._left_out}
         if not faults:
             return ""
         index, reason = next(iter(faults.items()))
@@ -167,7 +184,7 @@ class Samples:
         """
         count = len(self)
         spans = [range(first, min(first + size, count)) for first in range(0, count, size)]
-        if not self.is_whole or self.left_out:
+        if not self.is_whole or self._left_out:
             yield from self.readable(filter(None, map(self.kept, spans)))
             return
         for span in spans:
@@ -176,8 +193,7 @@ class Samples:
 
     def _accept(self, result: _ReadResult) -> Batch:
         for index, reason in result.faults.items():
-            if len(self.unreadable) < FAULTS_MAX:
-                self.unreadable[index] = reason
+            self.record_unreadable(index, reason)
         if result.pair is None:
             raise SampleError(result.reason)
         return self._on_device(result.pair, result.size)

@@ -80,7 +80,7 @@ class BufferedData:
             return False
         self._drawn_at = added
         for samples in (self._data.train, self._data.test):
-            samples.left_out.clear()  # Their slots may hold other samples by now.
+            samples.keep_all()  # Their slots may hold other samples by now.
         return True
 
 

@@ -36,7 +36,7 @@ from p2pnode.tasks.evaluation import trained_parameters
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.runner.validation import is_stateless
-from p2pnode.tasks.samples import FAULTS_MAX, Batch, SampleError, Samples
+from p2pnode.tasks.samples import Batch, SampleError, Samples
 from p2pnode.tasks.task import Task
 from p2pnode.user_code.errors import failure_location
 
@@ -269,8 +269,7 @@ class DpSgdSteps(LocalSteps):
         if half := len(indices) // 2:
             losses = self._accumulate(opacus, indices[:half])
             return losses + self._accumulate(opacus, indices[half:])
-        if len(self.samples.unreadable) < FAULTS_MAX:
-            self.samples.unreadable.setdefault(indices[0], fault)
+        self.samples.record_unreadable(indices[0], fault)
         return []
 
     def _take(self, indices: Sequence[int]) -> Batch:

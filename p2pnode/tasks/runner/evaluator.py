@@ -146,9 +146,11 @@ class ModelEvaluator:
         # Search only once: if the loss is still not finite afterwards, the model is at fault.
         self._has_searched_faulty_samples = True
         test = self._data.test
-        test.left_out = find_nonfinite_samples(
+        faulty = find_nonfinite_samples(
             self._data.task, self._model, test, range(len(test)), self._heartbeat.beat
         )
+        test.keep_all()
+        test.leave_out(faulty)
 
     def _baseline_metric(self, steps: int) -> float | None:
         baseline = self._baseline

@@ -99,9 +99,13 @@ class LocalSteps:
     @property
     def trouble(self) -> str:
         """A message about faults in the data, or empty if there were none."""
-        if self.samples.trouble or not self._failed_batches:
-            return self.samples.trouble
-        return f"{self._failed_batches} batches were skipped, the last because {self._last_failure}"
+        faults = self.samples.trouble
+        if not self._failed_batches:
+            return faults
+        skips = (
+            f"{self._failed_batches} batches were skipped, the last because {self._last_failure}"
+        )
+        return f"{faults}; {skips}" if faults else skips
 
     @property
     def is_exhausted(self) -> bool:
@@ -318,6 +322,7 @@ class LocalSteps:
     def _exclude_faulty_samples(self, indices: Sequence[int]) -> None:
         """Exclude the samples whose own loss is not finite.
 
+        Skipping the batch is not enough: with little data, every batch has the same samples.
         A NaN in a batch corrupts running statistics, so these are recomputed without it.
         """
         is_corrupted = not has_finite_statistics(self.model)
@@ -327,9 +332,10 @@ class LocalSteps:
         if self._searches < SEARCHES_MAX and len(self.samples.left_out) < LEFT_OUT_MAX:
             self._searches += 1
             with suppress(Exception):  # The task may not accept a single sample.
-                self.samples.left_out |= find_nonfinite_samples(
+                faulty = find_nonfinite_samples(
                     self.task, self.model, self.samples, indices, self._heartbeat.beat
                 )
+                self.samples.leave_out(faulty)
         if is_corrupted and (kept := self.samples.kept(indices)):
             measure_statistics(self.model, [self.samples.take(kept)])
         self.model.train()
@@ -395,9 +401,8 @@ class LocalSteps:
             steps = int(tree["steps"])
             order = tree["order"]
             optimizer = tree["optimizer"]
-            self.samples.left_out |= {
-                int(index): str(reason) for index, reason in tree.get("left_out", {}).items()
-            }
+            left_out = tree.get("left_out", {})
+            self.samples.leave_out({int(index): str(reason) for index, reason in left_out.items()})
             if self.feed.go_to(order):
                 self.feed.skip((self.steps - steps) * self.task.accumulate)
             if optimizer is not None:

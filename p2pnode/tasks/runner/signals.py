@@ -205,5 +205,5 @@ class RawSignals(DataSignals):
             faulty = find_nonfinite_samples(self._task, self._model, samples, indices, self._beat)
             if not faulty:
                 return batches, loss
-            samples.left_out |= faulty
+            samples.leave_out(faulty)
             indices = samples.kept(indices)

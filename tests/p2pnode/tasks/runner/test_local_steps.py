@@ -131,6 +131,20 @@ def test_bad_sample_is_skipped_and_reported() -> None:
     assert all(bool(torch.isfinite(value).all()) for value in model.state_dict().values())
 
 
+def test_learns_if_the_only_batch_has_a_bad_sample() -> None:
+    local = steps_of(task(train_data=with_a_nan(), batch_size=300))
+    assert math.isfinite(local.learn(5, 0))
+    assert local.steps == 5
+
+
+def test_skipped_batches_are_reported_beside_a_bad_sample() -> None:
+    local = steps_of(task(train_data=(inputs(), torch.full((300,), 77))))
+    local.samples.leave_out({150: "is damaged"})
+    local.learn(2, 0)
+    assert "sample 150" in local.trouble
+    assert "2 batches" in local.trouble
+
+
 def test_widespread_missing_values_fail_no_round() -> None:
     """One row in seven has a missing value, so almost every batch is affected."""
     wanted = inputs().sum(1, keepdim=True)

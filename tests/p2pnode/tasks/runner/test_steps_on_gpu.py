@@ -79,7 +79,7 @@ def train_with_fault(directory: Path, fault: str, kind: str) -> None:
     mode = "sparse" if private else kind
     make_task = partial(task_with_fault, fault)
     session = Session(directory, make_task, device="cpu", mode=mode, private=private)
-    session.data.train.left_out.clear()  # The validation data may have revealed the sample.
+    session.data.train.keep_all()  # The validation data may have revealed the sample.
     before = weights_of(session.local.model)
 
     if mode == "scalars":
