@@ -1,6 +1,7 @@
-"""Estimate what a model costs in `sparse` mode, and refuse a model that cannot fit into memory.
+"""Refuse a model whose copies in `sparse` mode cannot fit into memory.
 
-The estimates count whole copies of the model, which is nearly all that matters for a large one.
+The kernel would otherwise kill the process without a message. The estimate counts whole copies of
+the model, which is nearly all that matters for a large one.
 `python -m benchmarks size` measures a training loop.
 """
 
@@ -9,10 +10,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 
-import psutil
 import torch
 from torch import Tensor
 
@@ -20,12 +19,10 @@ from p2pnode.config.units import format_size
 from p2pnode.cpus import cgroup_directories
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES
-from p2pnode.storage.checkpoints import KEPT
 
 VALUE_BYTES = 4  # Copies are float32, and the sum is int32.
 # The initial weights and the sum. Changes that wait for the next step may take a third copy.
 MEMORY_COPIES = 3
-DISK_COPIES = 3  # The initial weights, and two sums.
 SMALLER_MODEL_HINT = "train fewer parameters, for example with LoRA"
 
 MEMINFO = Path("/proc/meminfo")
@@ -36,21 +33,8 @@ _CGROUP_FILES = (
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Costs:
-    """What a node needs in addition to what training alone needs, in bytes.
-
-    Attributes:
-        memory_bytes: The copies of the model in the training process.
-        disk_bytes: A training loop's files, while a checkpoint is being written.
-    """
-
-    memory_bytes: int
-    disk_bytes: int
-
-
-def estimate_costs(parameters: Iterable[Tensor], *, is_loop: bool) -> Costs:
-    """Estimate the memory and the disk space that a model costs.
+def estimate_memory(parameters: Iterable[Tensor], *, is_loop: bool) -> int:
+    """Return the bytes that a model needs in addition to what training alone needs.
 
     Args:
         parameters: The shared parameters. Only their shapes and dtypes are read.
@@ -64,39 +48,20 @@ def estimate_costs(parameters: Iterable[Tensor], *, is_loop: bool) -> Costs:
     memory_bytes = MEMORY_COPIES * model_bytes + 2 * VALUE_BYTES * half_values
     if not is_loop:  # It sets the local model aside while it evaluates the shared model.
         memory_bytes += model_bytes
-    return Costs(
-        memory_bytes=memory_bytes,
-        disk_bytes=(DISK_COPIES + KEPT + 1) * model_bytes,
-    )
+    return memory_bytes
 
 
-def check_memory(costs: Costs, device: torch.device) -> None:
+def check_memory(needed_bytes: int, device: torch.device) -> None:
     """Raise ConfigError unless `device` has room for the copies of the model."""
     available = available_memory(device)
-    if available is not None and costs.memory_bytes > available:
+    if available is not None and needed_bytes > available:
         raise ConfigError(
-            f"in sparse mode this model needs {format_size(costs.memory_bytes)} of "
+            f"in sparse mode this model needs {format_size(needed_bytes)} of "
             f"additional memory on {device}, and {format_size(available)} is available; free "
             f"memory, raise the memory limit of the container or job, or {SMALLER_MODEL_HINT}",
             code=ErrorCode.NOT_ENOUGH_MEMORY,
             subject="model",
         )
-
-
-def describe_disk_shortage(costs: Costs, directory: Path) -> str:
-    """Return how much room `directory` needs and has, or "" if it has enough."""
-    with suppress(OSError):
-        free = psutil.disk_usage(str(directory)).free
-        # By inode, because hard links take no room.
-        files = {stat.st_ino: stat.st_size for stat in map(Path.lstat, directory.rglob("*"))}
-        available = free + sum(files.values())
-        if costs.disk_bytes > available:
-            return (
-                f"this model needs up to {format_size(costs.disk_bytes)} in {directory}, and "
-                f"{format_size(available)} is available; free disk space, or use another data "
-                "directory"
-            )
-    return ""
 
 
 def available_memory(device: torch.device) -> int | None:

@@ -17,7 +17,7 @@ from typing import Any
 from p2pnode.errors import ConfigError, DiskError, ErrorCode, P2PNodeError
 from p2pnode.ipc.messages import FitsRun, PrepareRun, Ready, Start
 from p2pnode.ipc.service import Connection
-from p2pnode.learning.costs import check_memory, describe_disk_shortage, estimate_costs
+from p2pnode.learning.costs import check_memory, estimate_memory
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.initial_weights import write_adapter_config, write_initial_weights
 from p2pnode.learning.privacy.loop_budget import LoopBudget
@@ -27,7 +27,6 @@ from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.sessions.context import LatestCopy, LoopContext, StartingPoint
 from p2pnode.loop.sessions.metrics import ReportedMetrics
 from p2pnode.loop.sessions.session import LoopSession
-from p2pnode.notices import notify
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.storage.checkpoints import Checkpoints
@@ -186,19 +185,12 @@ class LoopServer:
         self.budget = LoopBudget(
             context.counter, context.loop.model, request.settings, request.blobs.parent
         )
-        self._check_room(request.blobs.parent)
+        shared = state_of(context.loop.model, context.loop.names).values()
+        check_memory(estimate_memory(shared, is_loop=True), context.loop.parameters.device)
         self._session = LoopSession(
             context, request, self.budget, port=self._port, latest=self.latest, metrics=self.metrics
         )
         return self._session.ready
-
-    def _check_room(self, directory: Path) -> None:
-        """A lack of disk space is only reported, because training works without checkpoints."""
-        loop = self._context.loop
-        costs = estimate_costs(state_of(loop.model, loop.names).values(), is_loop=True)
-        if shortage := describe_disk_shortage(costs, directory):
-            notify(f"warning: {shortage}")
-        check_memory(costs, loop.parameters.device)
 
 
 def _fail(future: Future[Any], error: P2PNodeError) -> None:

@@ -8,7 +8,7 @@ from functools import partial
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
-from p2pnode.learning.costs import check_memory, estimate_costs
+from p2pnode.learning.costs import check_memory, estimate_memory
 from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.sum_store import SumFiles
 from p2pnode.learning.learner import Learner
@@ -66,7 +66,7 @@ def make_learner(
             except ValueError as error:
                 raise unsuitable_model(error) from None
             shared = [value for name, value in parameters.items() if name in host.names]
-            check_memory(estimate_costs(shared, is_loop=False), host.device)
+            check_memory(estimate_memory(shared, is_loop=False), host.device)
             return SparseTaskLearner.open(host, offered, settings, beat=beat)
         case "scalars":
             data = host.signals.raw_data()

@@ -13,7 +13,7 @@ from p2pnode import cpus
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.codec import FRAME_BYTES_MAX
 from p2pnode.learning import costs
-from p2pnode.learning.costs import available_memory, describe_disk_shortage, estimate_costs
+from p2pnode.learning.costs import available_memory, estimate_memory
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.errors import raises
@@ -33,9 +33,9 @@ def test_a_billion_parameters_are_within_the_limits() -> None:
 
 
 def test_half_precision_costs_more_memory() -> None:
-    full = estimate_costs(parameters(BILLION), is_loop=True)
-    half = estimate_costs(parameters(BILLION, torch.bfloat16), is_loop=True)
-    assert (full.memory_bytes, half.memory_bytes) == (12 * BILLION, 20 * BILLION)
+    full = estimate_memory(parameters(BILLION), is_loop=True)
+    half = estimate_memory(parameters(BILLION, torch.bfloat16), is_loop=True)
+    assert (full, half) == (12 * BILLION, 20 * BILLION)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="cgroups")
@@ -84,9 +84,3 @@ def test_a_loop_is_refused_only_if_its_copies_do_not_fit(
         monkeypatch.setattr(costs, "available_memory", lambda device: 12 * WEIGHTS - 1)
         with raises(ErrorCode.NOT_ENOUGH_MEMORY, "model"):
             Loop(2, 1.0, tmp_path, stack)
-
-
-def test_reports_a_disk_that_is_too_small(tmp_path: Path) -> None:
-    small, huge = (estimate_costs(parameters(n), is_loop=True) for n in (1, 10**15))
-    assert not describe_disk_shortage(small, tmp_path)
-    assert describe_disk_shortage(huge, tmp_path)
