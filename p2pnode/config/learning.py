@@ -81,7 +81,7 @@ class LearningSettings:
     encoding: str = setting(
         AUTO,
         f"Wire encoding of models, which must match on all nodes: {', '.join(ENCODINGS)}. "
-        "Compared with plain, bf16 needs 1/2 of the bytes, int8 1/4 and int4 about 1/7. Training "
+        "Compared with plain, int8 needs 1/4 of the bytes. Training "
         "precision is unaffected. auto: int8.",
         choices=(AUTO, *ENCODINGS),
         in_loops=False,

@@ -22,9 +22,7 @@ PLAIN = "plain"
 FOR_MODELS = "int8"
 ENCODINGS: Mapping[str, str] = {
     "plain": "p2pnode.protocols.encoding.plain:Plain",
-    "bf16": "p2pnode.protocols.encoding.plain:BFloat16",
     "int8": "p2pnode.protocols.encoding.blockwise:Int8",
-    "int4": "p2pnode.protocols.encoding.blockwise:Int4",
 }
 
 

@@ -1,7 +1,7 @@
-"""Blockwise quantization (Dettmers et al. 2022, arXiv 2110.02861): the `int8` and `int4` encodings.
+"""Blockwise quantization (Dettmers et al. 2022, arXiv 2110.02861): the `int8` encoding.
 
-Each value is sent as scale · q, where q is the nearest integer from -`largest` to `largest`, and
-the scale is the block's largest magnitude divided by `largest`. Small tensors, float64 tensors and
+Each value is sent as scale · q, where q is the nearest integer from -`LARGEST` to `LARGEST`, and
+the scale is the block's largest magnitude divided by `LARGEST`. Small tensors, float64 tensors and
 integers are sent unchanged. Only the copies that peers receive are quantized.
 """
 
@@ -25,29 +25,17 @@ from p2pnode.protocols.encoding.tensors import (
     check_forms,
 )
 
+BLOCK_SIZE = 256  # Values per scale. The scales add 1/64 to the size.
+LARGEST = 127
 MIN_QUANTIZED_NUMEL = 1024  # Smaller tensors aren't worth quantizing.
 BLOCKS_PER_PASS = 4096  # All intermediate values then fit in the CPU's cache.
 SCALES = "\x00scales"  # No module's name contains a null byte.
 
 
-class Blockwise:
-    """Quantizes with one scale per `block` values. Subclasses define how integers are packed."""
+class Int8:
+    """One byte per value: a quarter of the size of float32."""
 
-    name: str
-    block: int
-    largest: int
-
-    def encoded_spec(self, spec: TensorSpec) -> TensorSpec:
-        """Return the spec of the tensor that holds the packed integers of `spec`."""
-        return replace(spec, dtype=torch.int8)
-
-    def pack(self, numbers: Tensor) -> Tensor:
-        """Pack a flat int8 tensor."""
-        return numbers
-
-    def unpack(self, encoded: Tensor) -> Tensor:
-        """Invert `pack`. The flat result may have one extra element."""
-        return encoded.reshape(-1)
+    name = "int8"
 
     def encode(self, schema: Schema, model: Model) -> Iterator[Buffer]:
         """See `Encoding.encode`."""
@@ -63,7 +51,7 @@ class Blockwise:
             if name + SCALES not in specs:
                 return value
             numbers, scales[name + SCALES] = self._quantize(value.reshape(-1))
-            return self.pack(numbers).view(specs[name].shape)
+            return numbers.view(specs[name].shape)
 
         return Plain().encode(encoded_schema, LazyModel(specs, make))
 
@@ -84,8 +72,8 @@ class Blockwise:
         specs: list[TensorSpec] = []
         for spec in schema.tensors:
             if _is_quantized(spec):
-                specs.append(self.encoded_spec(spec))
-                shape = (-(-spec.numel // self.block),)
+                specs.append(replace(spec, dtype=torch.int8))
+                shape = (-(-spec.numel // BLOCK_SIZE),)
                 specs.append(
                     replace(spec, name=spec.name + SCALES, shape=shape, dtype=torch.float32)
                 )
@@ -97,12 +85,12 @@ class Blockwise:
         """Return the int8 values of a flat tensor, and the scale of each block."""
         numbers = []
         scales = []
-        for piece in torch.split(flat, self.block * BLOCKS_PER_PASS):
+        for piece in torch.split(flat, BLOCK_SIZE * BLOCKS_PER_PASS):
             blocks = self._in_blocks(piece.float())
-            scale = blocks.abs().amax(1) / self.largest
+            scale = blocks.abs().amax(1) / LARGEST
             steps = blocks / torch.where(scale > 0, scale, 1.0)[:, None]
             rounded = steps.round_().nan_to_num_(0.0)  # The scale reveals non-finite values.
-            numbers.append(rounded.clamp_(-self.largest, self.largest).to(torch.int8))
+            numbers.append(rounded.clamp_(-LARGEST, LARGEST).to(torch.int8))
             scales.append(scale)
         return torch.cat(numbers).view(-1)[: len(flat)], torch.cat(scales)
 
@@ -110,7 +98,7 @@ class Blockwise:
         value = encoded[spec.name]
         if not _is_quantized(spec):
             return value
-        numbers = self._in_blocks(self.unpack(value))
+        numbers = self._in_blocks(value.reshape(-1))
         scales = encoded[spec.name + SCALES]
         result = torch.empty_like(numbers, dtype=spec.dtype)
         for first in range(0, len(result), BLOCKS_PER_PASS):
@@ -127,8 +115,8 @@ class Blockwise:
 
     def _in_blocks(self, flat: Tensor) -> Tensor:
         """Reshape a flat tensor to (blocks, values), padded with zeros."""
-        missing = -len(flat) % self.block
-        return (pad(flat, (0, missing)) if missing else flat).view(-1, self.block)
+        missing = -len(flat) % BLOCK_SIZE
+        return (pad(flat, (0, missing)) if missing else flat).view(-1, BLOCK_SIZE)
 
 
 def _is_quantized(spec: TensorSpec) -> bool:
@@ -136,38 +124,3 @@ def _is_quantized(spec: TensorSpec) -> bool:
         spec.dtype in (torch.float32, torch.bfloat16, torch.float16)
         and spec.numel >= MIN_QUANTIZED_NUMEL
     )
-
-
-class Int8(Blockwise):
-    """One byte per value: a quarter of the size of float32."""
-
-    name = "int8"
-    block = 256  # The scales add 1/64 to the size.
-    largest = 127
-
-
-INT4_OFFSET = 8
-
-
-class Int4(Blockwise):
-    """Half a byte per value: a seventh of the size of float32.
-
-    Two values share a byte, the first in the low nibble, each offset by 8.
-    """
-
-    name = "int4"
-    block = 64  # The scales add 1/8, but an outlier costs fewer values their precision.
-    largest = 7
-
-    def encoded_spec(self, spec: TensorSpec) -> TensorSpec:
-        """See `Blockwise.encoded_spec`."""
-        return replace(spec, dtype=torch.uint8, shape=(-(-spec.numel // 2),))
-
-    def pack(self, numbers: Tensor) -> Tensor:
-        """See `Blockwise.pack`."""
-        pairs = (pad(numbers, (0, numbers.numel() % 2)) + INT4_OFFSET).to(torch.uint8).view(-1, 2)
-        return pairs[:, 0] | pairs[:, 1] << 4
-
-    def unpack(self, encoded: Tensor) -> Tensor:
-        """See `Blockwise.unpack`."""
-        return torch.stack([encoded & 0xF, encoded >> 4], 1).view(-1).to(torch.int8) - INT4_OFFSET

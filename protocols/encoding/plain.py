@@ -1,17 +1,13 @@
-"""The `plain` and `bf16` encodings: raw tensors, one after the other.
+"""The lossless `plain` encoding: raw tensors, one after the other.
 
 The layout is little-endian buffers in schema order, each padded to 8 bytes. That is the safetensors
 format, with the schema in place of its JSON header. Lengths and values are never trusted.
-
-`plain` is lossless. `bf16` sends float32 tensors as bfloat16, rounded to nearest, which keeps their
-range and 8 of their 24 significant bits (Kalamkar et al., arXiv 1905.12322). Only the copies that
-peers receive are rounded, and they are merged in float32.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
@@ -19,13 +15,11 @@ from torch import Tensor
 from p2pnode.protocols.encoding.streamed import check_source, pieces, source_of
 from p2pnode.protocols.encoding.tensors import (
     Buffer,
-    LazyModel,
     Model,
     ModelError,
     Schema,
     State,
     TensorSpec,
-    check_forms,
     check_names,
     raw_bytes,
 )
@@ -88,42 +82,3 @@ def _tensor(spec: TensorSpec, piece: memoryview) -> Tensor:
 
 def _padded(size: int) -> int:
     return -(-size // ALIGNMENT) * ALIGNMENT
-
-
-@dataclass(frozen=True, slots=True)
-class BFloat16:
-    """Sends float32 tensors as bfloat16, and all others unchanged."""
-
-    name = "bf16"
-
-    def encode(self, schema: Schema, model: Model) -> Iterator[Buffer]:
-        """See `Encoding.encode`."""
-        check_forms(schema, model)
-        return Plain().encode(_halved(schema), _converted(schema, model, torch.bfloat16))
-
-    def decode(self, schema: Schema, data: Buffer) -> Model:
-        """See `Encoding.decode`.
-
-        A tensor becomes float32 on access, so a model that waits for its merge stays small.
-        """
-        return _converted(schema, Plain().decode(_halved(schema), data), torch.float32)
-
-    def size_max(self, schema: Schema) -> int:
-        """Return the size that every model has."""
-        return Plain().size_max(_halved(schema))
-
-
-def _halved(schema: Schema) -> Schema:
-    """Return the schema of the encoded tensors."""
-    return Schema(
-        tuple(
-            replace(spec, dtype=torch.bfloat16) if spec.dtype == torch.float32 else spec
-            for spec in schema.tensors
-        )
-    )
-
-
-def _converted(schema: Schema, model: Model, dtype: torch.dtype) -> Model:
-    """Return `model` with the schema's float32 tensors in `dtype`, each converted on access."""
-    names = {spec.name for spec in schema.tensors if spec.dtype == torch.float32}
-    return LazyModel(model, lambda name: model[name].to(dtype) if name in names else model[name])

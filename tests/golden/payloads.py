@@ -101,7 +101,7 @@ def _model_digests() -> Iterator[str]:
     schema = schema_of(torch.nn.Linear(128, 64, bias=False))
     # Multiples of 1/64 are exact on every platform.
     weight = (torch.arange(64 * 128) * 37 % 255 - 127) / 64
-    for name in ("plain", "bf16", "int8", "int4"):
+    for name in ("plain", "int8"):
         pieces = encoding_named(name).encode(schema, {"weight": weight.view(64, 128)})
         data = b"".join(bytes(piece) for piece in pieces)
         yield f"schema {name}\t{with_encoding(schema.digest, name).hex()}"

@@ -210,6 +210,7 @@ def test_resolves_data_directory(tmp_path: Path) -> None:
         ),
         ('listen = ["localhost:80"]', ErrorCode.INVALID_ADDRESS, "listen", ["localhost:80"]),
         ('join = [""]', ErrorCode.INVALID_ADDRESS, "join", ["empty"]),
+        ('encoding = "int4"', ErrorCode.UNKNOWN_NAME, "encoding", ["plain", "int8"]),
         ("listen = []", ErrorCode.INVALID_VALUE, "listen", ["empty"]),
         (
             'mode = "bytes"',

@@ -105,7 +105,7 @@ async def test_reconnects_to_remembered_peer(make: Callable[..., Node]) -> None:
     [
         ({"swarm": "other"}, "another swarm"),
         ({"task": make_wide_task}, "another schema"),
-        ({"encoding": "bf16"}, "`encoding`"),
+        ({"encoding": "plain"}, "`encoding`"),
     ],
     ids=["swarm", "schema", "encoding"],
 )

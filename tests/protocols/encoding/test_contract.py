@@ -31,9 +31,7 @@ each_encoding = pytest.mark.parametrize(
 # The largest error of an element, relative to the largest magnitude in its tensor.
 ERRORS_MAX = {
     "plain": 0.0,
-    "bf16": 2.0**-8,  # Half a unit in the last of 8 bits.
     "int8": 0.51 / 127 + 2**-9,  # Half a step, plus the rounding of the scale and of bfloat16.
-    "int4": 0.51 / 7 + 2**-9,
 }
 examples = settings(deadline=None, max_examples=12)
 Drawn = tuple[Schema, dict[str, Tensor]]
@@ -174,11 +172,10 @@ def test_memory_layout_does_not_affect_the_bytes(encoding: Encoding) -> None:
     assert sent(encoding, schema, state | {"weight": weight}) == sent(encoding, schema, state)
 
 
-@pytest.mark.parametrize("name", ["bf16", "int8", "int4"])
-def test_half_precision_is_no_larger_than_full_precision(name: str) -> None:
+def test_half_precision_is_no_larger_than_full_precision() -> None:
     """Many pretrained models are loaded in half precision."""
     module = nn.Linear(64, 64)
-    encoding = encoding_named(name)
+    encoding = encoding_named("int8")
     whole = len(sent(encoding, schema_of(module), state_of(module)))
     for dtype in (torch.bfloat16, torch.float16):
         half = module.to(dtype)

@@ -335,11 +335,11 @@ def test_nodes_of_different_swarms_refuse_each_other_once(swarm: str, schema: by
 
 def test_encoding_mismatch_is_reported_on_both_sides() -> None:
     """The digests in the hello suffice to identify the cause."""
-    world = Swarm.started([FakeNode(), FakeNode(schema=with_encoding(SCHEMA, "bf16"))])
+    world = Swarm.started([FakeNode(), FakeNode(schema=with_encoding(SCHEMA, "int8"))])
     world.run(10)
     reported = [world.reports(fx.ReportKind.REFUSED, number)[-1].text for number in (0, 1)]
-    assert "'bf16', ours is 'plain'; set the same `encoding`" in reported[0]
-    assert "'plain', ours is 'bf16'; set the same `encoding`" in reported[1]
+    assert "'int8', ours is 'plain'; set the same `encoding`" in reported[0]
+    assert "'plain', ours is 'int8'; set the same `encoding`" in reported[1]
 
 
 def test_backoff_grows_unless_the_node_is_alone() -> None:
