@@ -113,6 +113,19 @@ class Samples:
             return self._on_device(map_tensors(self._data, lambda value: value[at]), len(at))
         return self._accept(self._reader[indices])
 
+    def first(self, count: int) -> Batch:
+        """Return up to `count` samples from the start. See `take`."""
+        return self.take(range(min(count, len(self))))
+
+    def take_batches(self, indices: Sequence[int], size: int) -> list[Batch]:
+        """Return the readable samples at `indices`, in batches of up to `size`.
+
+        Raises:
+            SampleError: No batch is readable.
+        """
+        groups = (indices[start : start + size] for start in range(0, len(indices), size))
+        return list(self._readable(groups))
+
     def stream(self, order: Iterable[Indices]) -> Iterator[Batch]:
         """Yield the batches of `order`, prefetched by the workers if there are any."""
         if self.is_whole or not self.workers:
@@ -160,7 +173,7 @@ class Samples:
             message += f" (and {len(faults) - 1} more like it)"
         return message
 
-    def readable(self, order: Iterable[Indices]) -> Iterator[Batch]:
+    def _readable(self, order: Iterable[Indices]) -> Iterator[Batch]:
         """Yield the batches of `order`, skipping those without a readable sample.
 
         Raises:
@@ -185,7 +198,7 @@ class Samples:
         count = len(self)
         spans = [range(first, min(first + size, count)) for first in range(0, count, size)]
         if not self.is_whole or self._left_out:
-            yield from self.readable(filter(None, map(self.kept, spans)))
+            yield from self._readable(filter(None, map(self.kept, spans)))
             return
         for span in spans:
             part = map_tensors(self._data, lambda value, at=span: value[at.start : at.stop])  # type: ignore[misc]

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import chain
 from typing import Any
@@ -65,15 +65,22 @@ def validate(name: str, task: Any, first_order: bool, *, is_known: bool = False)
             code=ErrorCode.INVALID_TASK,
             subject="task",
         )
-    try:
+    with naming_task(name):
         parse_private(task.private)
         if task.reward:
             return _with_reward(task, task.reward, is_known)
         _check(task, first_order=first_order, is_known=is_known)
+    return task
+
+
+@contextmanager
+def naming_task(name: str) -> Iterator[None]:
+    """Add the task's name to the message of a ConfigError."""
+    try:
+        yield
     except ConfigError as error:
         message = f"task '{name}': {error}"
         raise ConfigError(message, code=error.code, subject=error.subject) from error.__cause__
-    return task
 
 
 def move_to_device(name: str, task: Task, device: torch.device) -> None:
@@ -88,11 +95,10 @@ def move_to_device(name: str, task: Task, device: torch.device) -> None:
     samples = Samples.of(task, "train_data", CPU)
     was_training = task.model.training
     try:
-        inputs, targets, size = samples.take(range(min(NUM_TRIAL_SAMPLES, len(samples))))
-        batch = Batch(moved(inputs, device), moved(targets, device), size)
+        inputs, targets, _ = samples.first(NUM_TRIAL_SAMPLES)
         placed(task, device).eval()
         with autocast(task, device), torch.set_grad_enabled(not task.reward):
-            task.loss(call_model(task.model, batch.inputs), batch.targets)
+            task.loss(call_model(task.model, moved(inputs, device)), moved(targets, device))
     except Exception as error:
         raise ConfigError(
             f"task '{name}': model and loss failed {failure_location(error)}",
@@ -225,12 +231,9 @@ def _check_loss(task: Task) -> None:
 
 
 def _check_numbers(task: Task) -> None:
-    if type(task.batch_size) is not int or task.batch_size < 1:
-        message = f"batch_size is {task.batch_size!r}; expected a positive integer"
-        raise _invalid("batch_size", message)
     if task.precision is not None and task.precision not in PRECISIONS:
         raise _invalid("precision", f"precision is {task.precision!r}; pass 'bf16', 'fp16' or None")
-    minimums = {"accumulate": 1, "workers": 0}
+    minimums = {"batch_size": 1, "accumulate": 1, "workers": 0}
     if task.eval_batch_size is not None:
         minimums["eval_batch_size"] = 1
     for field, minimum in minimums.items():

@@ -185,9 +185,7 @@ class Learners:
         if keeps_outputs(resolve_metric(task)):  # The outputs may be too large, or ragged.
             batches = self._test.batches(evaluation_batch(task))
             try_metric(name_of(self._scenario.task), task, batches, self.device, lambda: None)
-        samples = Samples(
-            self._test.take(range(min(METRIC_TRIAL_SAMPLES, len(self._test))))[:2], self.device
-        )
+        samples = Samples(self._test.first(METRIC_TRIAL_SAMPLES)[:2], self.device)
         _, metric = evaluate_module(task, task.model, samples)
         if metric is None and task.metric is not None:  # These samples may lack a rare class.
             _, metric = evaluate_module(task, task.model, self._test)

@@ -15,16 +15,16 @@ from p2pnode.tasks.devices import select_device, suggesting_cpu
 from p2pnode.tasks.evaluation import mean_loss, resolve_metric, trained_parameters
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.runner.dp_sgd import DpSgdSteps, resolve_private
+from p2pnode.tasks.runner.startup import load_data
 from p2pnode.tasks.runner.trial import Trial, try_evaluation, try_task
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.tasks.validation import move_to_device
 
 
 def _try_reward(name: str, task: Task, samples: Samples, test: Samples) -> Trial:
     """Time the two evaluations behind one scalar gradient, and evaluate once."""
-    batch = samples.take(range(min(task.batch_size, len(samples))))
+    batch = samples.first(task.batch_size)
     started = time.perf_counter()
     loss = mean_loss(task, task.model, [batch, batch])
     return Trial(time.perf_counter() - started, loss, try_evaluation(name, task, test), frozenset())
@@ -95,14 +95,11 @@ def inspect_task(name: str, shard: Shard, device: str, private: Private | None =
     task = make(name, shard, 0)
     private = resolve_private(task, private)
     with suggesting_cpu(torch_device):
-        move_to_device(name, task, torch_device)
-        samples = Samples.of(task, "train_data", torch_device)
-        tests = Samples.of(task, "test_data", torch_device)
-        trial = (
-            _try_reward(name, task, samples, tests)
-            if task.reward
-            else try_task(name, task, shard, samples, tests, Heartbeat())
-        )
+        data = load_data(name, task, shard, torch_device)
+        if task.reward:
+            trial = _try_reward(name, task, data.train, data.test)
+        else:
+            trial = try_task(name, task, shard, data.train, data.test, Heartbeat())
     schema = shared_schema(task, trial.learned)
     parameters = parameters_of(task.model)
     sent = {spec.name for spec in schema.tensors}
@@ -115,9 +112,9 @@ def inspect_task(name: str, shard: Shard, device: str, private: Private | None =
     ]
     return Findings(
         device=str(torch_device),
-        samples=len(samples),
+        samples=len(data.train),
         has_buffer=buffer_of(task) is not None,
-        tests=len(tests),
+        tests=len(data.test),
         batch_size=task.batch_size,
         parameters=sum(value.numel() for value in trained_parameters(task.model)),
         frozen=sum(value.numel() for value in task.model.parameters() if not value.requires_grad),
@@ -129,6 +126,6 @@ def inspect_task(name: str, shard: Shard, device: str, private: Private | None =
         loss=trial.loss,
         metric_name=resolve_metric(task).name,
         metric=trial.metric,
-        private=_try_private(task, private, samples) if private else None,
-        trouble=samples.trouble or tests.trouble,
+        private=_try_private(task, private, data.train) if private else None,
+        trouble=data.train.trouble or data.test.trouble,
     )

@@ -154,9 +154,8 @@ class RawSignals(DataSignals):
         with keeping_random_state(self._model), meter.install(self._model):
             for samples in (self._data.train, self._data.test):
                 indices = validation_indices(len(samples), rng, INPUTS_MIN).tolist()
-                groups = [indices[start : start + size] for start in range(0, len(indices), size)]
                 with suppress(*MODEL_FAILURES):  # Training reports faulty samples.
-                    mean_loss(self._task, self._model, list(samples.readable(groups)))
+                    mean_loss(self._task, self._model, samples.take_batches(indices, size))
                 self._beat()
                 if not 0 < meter.count < INPUTS_MIN:
                     break
@@ -194,8 +193,7 @@ class RawSignals(DataSignals):
         rng = make_rng(self._settings, RandomStream.MERGE_VALIDATION)
         indices = validation_indices(len(samples), rng, MAX_VALIDATION_BATCHES * size).tolist()
         while True:
-            groups = (indices[start : start + size] for start in range(0, len(indices), size))
-            batches = list(samples.readable(groups))
+            batches = samples.take_batches(indices, size)
             try:
                 loss = mean_loss(self._task, self._model, batches)
             except IndexError:  # A label or a token id is out of range.

@@ -28,6 +28,7 @@ from p2pnode.tasks.runner.batch_feed import BatchError
 from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.tasks.validation import naming_task
 from p2pnode.user_code.errors import describe_type, failure_location
 
 # Frozen parameters up to this size are restored too, because a mean teacher changes in a step.
@@ -96,35 +97,29 @@ def _try_step(name: str, local: LocalSteps) -> tuple[float, float]:
     for attempt in range(1, BATCHES_TRIED + 1):
         began = time.perf_counter()
         try:
-            loss = local.step(0)
+            with naming_task(name):
+                loss = local.step(0)
             return loss, time.perf_counter() - began
         except BatchError as error:
             if attempt == BATCHES_TRIED:
-                raise ConfigError(
-                    f"task '{name}' can't be trained: a step in training mode: {error}; fix the "
-                    "task.",
-                    code=ErrorCode.TRIAL_FAILED,
-                    subject="task",
-                ) from error
-        except ConfigError as error:
-            raise ConfigError(
-                f"task '{name}': {error}", code=error.code, subject=error.subject
-            ) from error.__cause__
+                raise _untrainable(name, f"a step in training mode: {error}") from error
+        except ConfigError:
+            raise
         except Exception as error:
-            raise ConfigError(
-                f"task '{name}' can't be trained: its first step failed "
-                f"{failure_location(error)}; fix the task.",
-                code=ErrorCode.TRIAL_FAILED,
-                subject="task",
-            ) from error
+            raise _untrainable(name, f"its first step failed {failure_location(error)}") from error
     raise AssertionError("the last try returns or raises")
+
+
+def _untrainable(name: str, reason: str) -> ConfigError:
+    message = f"task '{name}' can't be trained: {reason}; fix the task."
+    return ConfigError(message, code=ErrorCode.TRIAL_FAILED, subject="task")
 
 
 def try_evaluation(
     name: str, task: Task, test: Samples, beat: Callable[[], None] = lambda: None
 ) -> float | None:
     """Return the metric of one batch, or of all if it is undefined for that. Raise ConfigError."""
-    first = test.take(range(min(evaluation_batch(task), len(test))))
+    first = test.first(evaluation_batch(task))
     with suppress(ConfigError):  # For example, the AUC of a batch with a single class.
         value = try_metric(name, task, [first], test.device, beat)
         if value is None or not math.isnan(value):
