@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from p2pnode.cli.node_options import Name, PublicNetwork, Sets
+from p2pnode.cli.node_options import Sets, setting_option
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.recipes.recipe_options import (
     NODE_DIRECTORY,
@@ -73,8 +73,8 @@ def train(
     seed: Annotated[int, typer.Option(min=0, help="Seed of the batches and initial weights.")] = 0,
     run: RunName = None,
     continues: Continue = False,
-    name: Name = None,
-    public_network: PublicNetwork = None,
+    name: Annotated[str | None, setting_option("name")] = None,
+    public_network: Annotated[bool | None, setting_option("public_network")] = None,
     sets: Sets = None,
     as_json: AsJson = False,
 ) -> None:

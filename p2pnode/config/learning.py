@@ -19,6 +19,7 @@ AVERAGE = "average"
 OUTER_STEPS = (AUTO, AVERAGE)
 MERGE_RULES = tuple(RULES)
 MERGING_MODES = tuple(name for name, mode in LEARNING_MODES.items() if mode.exchanges_models)
+NOT_FOR_LOOPS = " Not for training loops."
 
 
 def setting(
@@ -37,7 +38,7 @@ def setting(
 
     Args:
         default: The default value.
-        doc: The description in the config file and in the reference.
+        doc: The description in the config file, in the reference and in `--help`.
         low: The minimum. If None, the value has no range.
         high: The maximum.
         choices: The allowed values, if they are limited.
@@ -47,7 +48,7 @@ def setting(
         modes: The learning modes in which it has an effect. Empty means all.
     """
     meta = {
-        "doc": doc if in_loops else f"{doc} Not for training loops.",
+        "doc": doc if in_loops else doc + NOT_FOR_LOOPS,
         "low": low,
         "high": high,
         "choices": choices,
