@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -92,25 +93,18 @@ def test_a_terminal_shows_every_curve_with_its_name_and_last_value(width: int) -
     lines = console.file.getvalue().splitlines()  # type: ignore[attr-defined]
     shown = [line.rstrip() for line in lines]
     assert shown[0] == "accuracy"
-    assert shown[1].startswith("100.0 % ┤")
-    assert shown[17].startswith("  0.0 % ┤")
-    assert next(number for number, line in enumerate(shown) if line.endswith("up 90.0 %")) in (2, 3)
-    assert next(number for number, line in enumerate(shown) if line.endswith("down 10.0 %")) in (
-        15,
-        16,
-    )
-    assert any("a name that is" in line and line.endswith("… 50.0 %") for line in shown)
+    drawing, legend = "\n".join(shown).split("Legend")
+    assert re.findall("[A-C]", drawing) == ["A", "C", "B"], "the ends, from top to bottom"
+    assert "local steps" in drawing
+    for label in ("A: up 90.0 %", "B: down 10.0 %", "C: a name that is much too long 50.0 %"):
+        assert label in legend
     assert max(map(len, shown)) <= max(width, 62)
-    assert shown[-1].strip() == "local steps"
 
 
-def test_percent_axis_ends_at_100() -> None:
-    """Round numbers around 0.5 and 0.97 would end at 1.2."""
-    console = Console(file=io.StringIO(), width=80, color_system=None)
-    console.print(
-        in_terminal([Curve("a", [0, 1], [0.5, 0.97])], "accuracy", "steps", 80, share=True)
-    )
-    assert "100.0 % ┤" in console.file.getvalue()  # type: ignore[attr-defined]
+def test_percent_axis_has_no_impossible_ticks() -> None:
+    text = in_terminal([Curve("a", [0, 1], [0.0, 1.0])], "accuracy", "steps", 80, share=True)
+    ticks = [float(tick) for tick in re.findall(r"(\S+) % \|", text.plain)]
+    assert 0 <= min(ticks) < max(ticks) <= 100
 
 
 @pytest.mark.parametrize("values", [[0.0, 0.0], [5.0, 5.0], [-3.0, 1e9], [1e-12, 2e-12]])

@@ -24,5 +24,5 @@ def test_command_draws_the_curves_and_prints_the_claims() -> None:
     tiny = ["--set=task=digits", "--set=nodes=6", "--set=seconds=12"]
     done = CliRunner().invoke(commands.application(), ["simulate", "vanishing_variance", *tiny])
     assert done.exit_code == 0, done.output
-    assert "┤" in done.stdout
+    assert "Legend" in done.stdout
     assert any("%" in line and "plateau" in line for line in done.stdout.splitlines())
