@@ -2,7 +2,7 @@
 
 The demo starts `p2pnode run` processes, which all join the first one. It polls their status and
 stops them at the end. It leaves no process behind, and no file unless `--keep` is given.
-`targets.py` defines the targets.
+`targets.py` defines the target.
 """
 
 from __future__ import annotations
@@ -20,12 +20,7 @@ import typer
 
 from p2pnode.cli.demo.display import progress_display, show_comparison
 from p2pnode.cli.demo.nodes import DaemonEnded, DemoNode, Team, kill_now, refresh, stop
-from p2pnode.cli.demo.targets import (
-    LOSS_MARGIN,
-    NODE_KEYS,
-    TARGETS,
-    DemoTarget,
-)
+from p2pnode.cli.demo.targets import NODE_KEYS, TARGET_ACCURACY, TASK, DemoTarget
 from p2pnode.cli.options import AsJson, Dashboard
 from p2pnode.cli.render import Document, ExitStatus, Screen
 from p2pnode.config.config import Config
@@ -52,13 +47,11 @@ class Plan:
 
     def config(self, index: int, directory: Path) -> Config:
         """Return the config of node `index`, counted from 0."""
-        from p2pnode.user_code.task_names import to_task_spec
-
         return Config(
             swarm=f"demo-{self.seed}",
             name=f"node{index + 1}",
             data_dir=directory / f"node{index + 1}",
-            task=to_task_spec(self.target.task),
+            task=TASK,
             listen=("/ip4/127.0.0.1/tcp/0",),
             mdns=False,
             upnp=False,
@@ -70,7 +63,7 @@ class Plan:
             cycle_s=CYCLE_S,
             evaluate_every_s=EVALUATE_EVERY_S,
             mode="sparse",
-            evaluate_alone=self.target.accuracy is not None,
+            evaluate_alone=True,
         )
 
 
@@ -78,17 +71,8 @@ def demo(
     nodes: Annotated[int, typer.Option(min=2, max=NODES_MAX, help="Number of nodes.")] = 4,
     seconds: Annotated[float, typer.Option(min=1, max=86_400, help="Time limit in seconds.")] = 120,
     target_accuracy: Annotated[
-        float | None,
-        typer.Option(
-            min=0,
-            max=1,
-            help="Test accuracy that every node must reach. Default: 0.93; 0.75 for fashion-mnist.",
-        ),
-    ] = None,
-    task: Annotated[
-        str,
-        typer.Option(help="digits, fashion-mnist, mnist, module:function or path.py:function."),
-    ] = "digits",
+        float, typer.Option(min=0, max=1, help="Test accuracy that every node must reach.")
+    ] = TARGET_ACCURACY,
     alpha: Annotated[
         float,
         typer.Option(
@@ -106,28 +90,15 @@ def demo(
 ) -> None:
     """Train a small swarm on this machine, and compare it with training alone.
 
-    Each node is a separate process with its own share of the data. The nodes connect over loopback.
-    The demo succeeds when every node reaches the target accuracy, and all end with identical
-    weights.
-
-    For a task without a target accuracy, the test loss must fall by a stated margin instead, and
-    there is no comparison with training alone.
+    Each node is a separate process with its own share of the digits dataset. The nodes connect over
+    loopback. The demo succeeds when every node reaches the target accuracy, and all end with
+    identical weights.
 
     With --dashboard, the nodes keep running until you press Ctrl-C.
     """
-    target = _target(task, target_accuracy)
+    target = DemoTarget(target_accuracy)
     plan = Plan(nodes=nodes, seconds=seconds, alpha=alpha, seed=seed, target=target)
     raise typer.Exit(asyncio.run(_run(plan, Screen(as_json), keep, dashboard)))
-
-
-def _target(task: str, accuracy: float | None) -> DemoTarget:
-    """Return the target for these options. Invalid ones fail here, before any daemon starts."""
-    from p2pnode.user_code.task_names import split_task_spec
-
-    split_task_spec(task)
-    if accuracy is None:
-        accuracy = TARGETS.get(task)
-    return DemoTarget(task, LOSS_MARGIN, accuracy)
 
 
 async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | None) -> ExitStatus:
@@ -289,7 +260,7 @@ def _document(plan: Plan, team: Team, seconds: float, failure: str | None) -> Do
     document: Document = {
         "ok": failure is None and plan.target.reached(team),
         "seconds": round(seconds, 1),
-        "task": plan.target.task,
+        "task": TASK,
         "alpha": plan.alpha,
         "seed": plan.seed,
         **{key: _rounded(value) for key, value in plan.target.figures(team).items()},

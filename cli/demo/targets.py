@@ -1,4 +1,4 @@
-"""The targets that end a demo, the progress toward them, and the final verdict.
+"""The target that ends a demo, the progress toward it, and the final verdict.
 
 A value that a node hasn't reported yet counts as missing. It is never guessed.
 """
@@ -12,20 +12,16 @@ from statistics import fmean
 from typing import Any
 
 from p2pnode.cli.demo.nodes import STATUS_S_MAX, DemoNode, Team
-from p2pnode.cli.render import Document, number, percent
+from p2pnode.cli.render import Document, percent
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async
 from p2pnode.protocols.rounds.status import LedgerStatus
 
+TASK = "digits"
 TARGET_ACCURACY = 0.93  # Every node reaches this with its peers, and none alone.
-# On fashion-mnist, nodes reach 0.56 to 0.65 alone.
-TARGETS = {"digits": TARGET_ACCURACY, "mnist": TARGET_ACCURACY, "fashion-mnist": 0.75}
 # Nodes stop learning this far above the target, so that the last updates can't undo it. Not tuned.
 ACCURACY_MARGIN = 0.005
 
-LOSS_MARGIN = 0.05  # For tasks without a target accuracy.
-# Nodes stop training at this multiple of the margin, so that the last entries can't undo it.
-MARGIN_FACTOR = 1.2
 # From the last gradient until all nodes have it: a few exchanges between processes, on a loaded
 # machine.
 SETTLE_S_MAX = 20.0
@@ -60,34 +56,20 @@ class TargetProgress:
 
 @dataclass(frozen=True, slots=True)
 class DemoTarget:
-    """All nodes end with identical weights, and the shared model is good enough.
+    """All nodes end with identical weights, whose test accuracy is at least `accuracy`."""
 
-    Its test accuracy must be at least `accuracy`. If that is None, the mean test loss must fall by
-    at least `margin`.
-    """
-
-    task: str
-    margin: float
-    accuracy: float | None = None
+    accuracy: float
 
     @property
     def headline(self) -> str:
-        if self.accuracy is None:
-            goal = f"reduce the test loss by {number(self.margin, 2)}"
-        else:
-            goal = f"{percent(self.accuracy)} accuracy"
-        return f"learn {self.task} in sparse mode; target: {goal}"
+        return f"learn {TASK} in sparse mode; target: {percent(self.accuracy)} accuracy"
 
     def progress(self, team: Team) -> TargetProgress:
         if all(node.figure("paused") for node in team):
             return TargetProgress("exchanging the last updates", fraction=None)
-        if self.accuracy is not None:
-            return _accuracy_progress(team, self.accuracy)
-        before, after = _losses(team)
-        if before is None or after is None:
-            return TargetProgress("training", fraction=None)
-        fraction = (before - after) / self.margin
-        return TargetProgress(f"training: mean test loss {number(after)}", fraction=fraction)
+        lowest = min(map(_accuracy, team))
+        fraction = lowest / self.accuracy if lowest < self.accuracy else 1.0
+        return TargetProgress(f"training: lowest accuracy {percent(lowest)}", fraction=fraction)
 
     async def steer(self, team: Team, seconds: float, seconds_max: float) -> None:
         """Pause near the end, so that the last updates arrive. Resume if they undo the target."""
@@ -114,59 +96,35 @@ class DemoTarget:
 
     def _learned(self, team: Team, *, with_margin: bool = False) -> bool:
         """Return True if the model meets the target, or with `with_margin` a stricter target."""
-        if self.accuracy is None:
-            before, after = _losses(team)
-            return (
-                before is not None
-                and after is not None
-                and before - after >= self.margin * (MARGIN_FACTOR if with_margin else 1)
-            )
         goal = min(1.0, self.accuracy + ACCURACY_MARGIN) if with_margin else self.accuracy
         known = not with_margin or None not in _values(team, "alone_accuracy")
         return known and all(_accuracy(node) >= goal for node in team)
 
     def figures(self, team: Team) -> Document:
         before, after = _losses(team)
-        goal = (
-            {"loss_margin": self.margin}
-            if self.accuracy is None
-            else {"target_accuracy": self.accuracy}
-        )
         return {
             "start_loss": before,
             "end_loss": after,
-            **goal,
+            "target_accuracy": self.accuracy,
             "digests_equal": _digests_equal(team),
         }
 
     def verdict(self, team: Team, seconds: float, seconds_max: float) -> str:
-        if self.accuracy is not None and not self._learned(team):
+        if not self._learned(team):
             missed = [node.config.name for node in team if _accuracy(node) < self.accuracy]
             return (
                 f"{', '.join(missed)} did not reach {percent(self.accuracy)} together within "
                 f"{seconds_max:.0f} s"
             )
-        before, after = _losses(team)
-        losses = f"the mean test loss went from {number(before)} to {number(after)}"
-        if known := _known_values(team, "test_accuracy"):
-            losses += f", and the accuracy is {percent(fmean(known))}"
         if not self.finished(team):
-            return f"the {len(team)} nodes did not converge within {seconds_max:.0f} s; {losses}"
-        if not self.reached(team):
-            return f"the loss did not fall by {number(self.margin, 2)}: {losses}"
+            return f"the {len(team)} nodes did not converge within {seconds_max:.0f} s"
         agreed = f"all {len(team)} nodes hold identical weights after {seconds:.0f} s"
-        if self.accuracy is None:
-            return f"{agreed}; {losses}"
         return f"{agreed}, and reached the target"
 
 
 def _values(team: Team, key: str) -> list[Any]:
     """Return a figure of each node; None where the node hasn't reported it."""
     return [node.figure(key) for node in team]
-
-
-def _known_values(team: Team, key: str) -> list[float]:
-    return [value for value in _values(team, key) if value is not None]
 
 
 def _digests_equal(team: Team) -> bool:
@@ -183,12 +141,6 @@ def _losses(team: Team) -> list[float | None]:
 
 def _accuracy(node: DemoNode) -> float:
     return node.figure("test_accuracy") or 0.0
-
-
-def _accuracy_progress(team: Team, target: float) -> TargetProgress:
-    lowest = min(map(_accuracy, team))
-    fraction = lowest / target if lowest < target else 1.0
-    return TargetProgress(f"training: lowest accuracy {percent(lowest)}", fraction=fraction)
 
 
 def _ledger(node: DemoNode) -> LedgerStatus:

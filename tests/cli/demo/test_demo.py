@@ -143,6 +143,7 @@ def team(*statuses: dict[str, Any]) -> list[DemoNode]:
         "ledger_digest": "cd",
         "start_loss": 2.0,
         "test_loss": 1.0,
+        "test_accuracy": 0.8,
         "ledger_entries": 9,
     }
     return [
@@ -157,7 +158,7 @@ def team(*statuses: dict[str, Any]) -> list[DemoNode]:
 async def test_resumes_if_the_last_updates_undo_the_target(monkeypatch: pytest.MonkeyPatch) -> None:
     ask = AsyncMock()
     monkeypatch.setattr("p2pnode.cli.demo.targets.ask_async", ask)
-    target = DemoTarget("digits", margin=0.0, accuracy=0.93)
+    target = DemoTarget(accuracy=0.93)
     nodes = team({"test_accuracy": 0.89}, {"test_accuracy": 0.89})
     assert not target.is_over(nodes, 21, 80)
     assert target.is_over(nodes, 70, 80)
@@ -168,24 +169,21 @@ async def test_resumes_if_the_last_updates_undo_the_target(monkeypatch: pytest.M
 @pytest.mark.parametrize(
     ("statuses", "words"),
     [
-        (({}, {"test_loss": 1.3}), "identical weights"),
-        (({}, {"test_loss": 1.9}), "did not fall by 0.70"),
+        (({}, {}), "identical weights"),
+        (({}, {"test_accuracy": 0.6}), "did not reach 70.0 %"),
         (({}, {"state_digest": "ac"}), "did not converge"),
         (({}, {"ledger_digest": "ce"}), "did not converge"),
         (
             ({}, {"ledger": {"settled": False}}),
             "did not converge",
         ),
-        (
-            ({}, {"state_digest": None, "test_loss": None}),
-            "the mean test loss went from 2.000 to -",
-        ),
+        (({}, {"state_digest": None, "test_accuracy": None}), "did not reach"),
     ],
 )
-def test_target_requires_equal_state_and_lower_loss(
+def test_target_requires_equal_state_and_the_accuracy(
     statuses: tuple[dict[str, Any], ...], words: str
 ) -> None:
-    target = DemoTarget("digits", 0.7)
+    target = DemoTarget(accuracy=0.7)
     nodes = team(*statuses)
     assert target.reached(nodes) == (words == "identical weights")
     assert words in target.verdict(nodes, 10, 60)
@@ -277,20 +275,16 @@ def test_fails_if_a_daemon_dies(played: Played, tmp_path: Path) -> None:
     none_left(family, tmp_path)
 
 
-@pytest.mark.parametrize(
-    ("flags", "code", "word"),
-    [
-        (["--task", "digit"], ErrorCode.TASK_NOT_FOUND, "digits"),
-        (["--keep", "LICENSE/demo"], ErrorCode.UNWRITABLE_FILE, "LICENSE/demo"),
-    ],
-)
-def test_rejects_invalid_options(
-    flags: list[str], code: ErrorCode, word: str, tmp_path: Path
-) -> None:
-    done = command("demo", "--nodes", "2", "--keep", tmp_path / "nodes", *flags, "--json")
-    assert not (tmp_path / "nodes").exists(), "the error comes before any daemon starts"
-    bad_input(done, word)
-    assert printed_code(done.stderr) is code
+def test_rejects_an_unwritable_directory() -> None:
+    done = command("demo", "--nodes", "2", "--keep", "LICENSE/demo", "--json")
+    bad_input(done, "LICENSE/demo")
+    assert printed_code(done.stderr) is ErrorCode.UNWRITABLE_FILE
+
+
+def test_rejects_a_task() -> None:
+    done = command("demo", "--task", "mnist")
+    assert done.returncode == ExitStatus.BAD_INPUT
+    assert "--task" in done.stderr
 
 
 @pytest.mark.long
@@ -361,8 +355,8 @@ def test_comparison_needs_every_nodes_accuracy_alone(capsys: pytest.CaptureFixtu
     assert (shown["steps"], shown["alone"][:4], shown["together"][:4]) == ("300", "61.5", "95.5")
 
 
-@pytest.mark.parametrize(("accuracy", "fraction"), [(0.8, 0.5), (0.0, 1.0), (None, 0.25)])
-def test_progress_is_relative_to_the_target(accuracy: float | None, fraction: float) -> None:
+@pytest.mark.parametrize(("accuracy", "fraction"), [(0.8, 0.5), (0.0, 1.0)])
+def test_progress_is_relative_to_the_target(accuracy: float, fraction: float) -> None:
     nodes = team({"test_accuracy": 0.4, "paused": False}, {"test_accuracy": 0.7, "paused": False})
-    target = DemoTarget("digits", margin=4.0, accuracy=accuracy)
+    target = DemoTarget(accuracy=accuracy)
     assert target.progress(nodes).fraction == fraction
