@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from typing import TYPE_CHECKING, Self
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 
 from p2pnode.cli.render import PROGRESS_S, Screen
 from p2pnode.errors import ControlError, NotRunning
@@ -18,12 +17,7 @@ from p2pnode.notices import printable
 from p2pnode.protocols.api.events import Activity
 from p2pnode.status.node import MemberStatus, NodeStatus
 
-if TYPE_CHECKING:  # Importing rich would slow down the start of every command.
-    from rich.console import RenderableType
-    from rich.live import Live
-
 MEMBERS_INTERVAL_S = 2.0  # Between two requests for the node's status.
-REDRAW_INTERVAL_S = 0.25
 MEMBERS_SHOWN_MAX = 8
 ACTIVITY_LABELS = {
     Activity.TRAINING: "training",
@@ -33,89 +27,50 @@ ACTIVITY_LABELS = {
 }
 
 
-class ProgressDisplay:
-    """A progress display, which is visible inside a `with` block.
+@contextmanager
+def progress_display(
+    screen: Screen,
+    fetch_members: Callable[[], Sequence[MemberStatus]],
+    *,
+    clock: Callable[[], float] = time.monotonic,
+) -> Iterator[Callable[[str], None]]:
+    """Yield a function that shows the state of training, and is cheap enough for every step.
 
-    Inside that block, print with `notify`; a `Screen` would write into the display.
+    Inside the block, print with `notify`; a `Screen` would write into the display.
 
     Args:
         screen: The command's streams.
-        members: Returns `NodeStatus.members`, whose first member is this node.
+        fetch_members: Returns `NodeStatus.members`, whose first member is this node.
         clock: Returns the time in seconds.
-
-    Example:
-        ::
-
-            with ProgressDisplay(screen, lambda: swarm.status().members) as progress:
-                for number in range(rounds):
-                    ...
-                    progress.update(f"round {number}")
     """
+    from rich.console import Console
+    from rich.live import Live
+    from rich.text import Text
 
-    def __init__(
-        self,
-        screen: Screen,
-        members: Callable[[], Sequence[MemberStatus]],
-        *,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        from rich.console import Console
+    console = Console(file=screen.stderr, highlight=False)
+    live = Live(console=console, transient=True, redirect_stdout=False)
+    members = ""
+    fetched_at = -math.inf
+    printed_at = -math.inf
 
-        self._screen = screen
-        self._fetch_members = members
-        self._clock = clock
-        self._console = Console(file=screen.stderr, highlight=False)
-        self._live: Live | None = None
-        self._members = ""
-        self._members_at = -math.inf
-        self._shown_at = -math.inf
-        self._shown_members = ""
-        self._shown_line = ""
-
-    def __enter__(self) -> Self:
-        from rich.live import Live
-
-        if self._screen.stderr.isatty() and not self._console.is_dumb_terminal:
-            self._live = Live(
-                console=self._console, auto_refresh=False, transient=True, redirect_stdout=False
-            )
-            self._live.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self._live is not None:
-            self._live.stop()
-            self._live = None
-
-    def update(self, note: str) -> None:
-        """Report the current state. This is cheap enough to call after every step.
-
-        Args:
-            note: The state of training, such as the latest validation loss.
-        """
-        now = self._clock()
-        if now - self._members_at >= MEMBERS_INTERVAL_S:
-            self._members_at = now
+    def show(note: str) -> None:
+        nonlocal members, fetched_at, printed_at
+        now = clock()
+        previous_members = members
+        if now - fetched_at >= MEMBERS_INTERVAL_S:
+            fetched_at = now
             with suppress(ControlError, NotRunning, TimeoutError):  # The swarm reports these.
-                self._members = describe_members(self._fetch_members())
-        interval_s = PROGRESS_S if self._live is None else REDRAW_INTERVAL_S
-        if self._members == self._shown_members and now - self._shown_at < interval_s:
-            return
-        self._shown_members = self._members
-        self._shown_at = now
-        if self._live is not None:
-            self._live.update(self._render(note), refresh=True)
-            return
-        line = "; ".join(filter(None, (f"training: {note}", self._members)))
-        if line != self._shown_line:
-            self._shown_line = line
-            self._screen.message(line)
+                members = describe_members(fetch_members())
+        if live.is_started:
+            # A peer's name must not be read as markup.
+            live.update(Text.assemble(("training", "bold"), f" {note}\n{members}"))
+        elif members != previous_members or now - printed_at >= PROGRESS_S:
+            printed_at = now
+            screen.message("; ".join(filter(None, (f"training: {note}", members))))
 
-    def _render(self, note: str) -> RenderableType:
-        from rich.text import Text
-
-        # A peer's name must not be read as markup.
-        return Text.assemble(("training", "bold"), f" {note}\n{self._members}")
+    is_animated = screen.stderr.isatty() and not console.is_dumb_terminal
+    with live if is_animated else nullcontext():
+        yield show
 
 
 def reachable_members(status: NodeStatus) -> Sequence[MemberStatus]:

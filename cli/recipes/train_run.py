@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from p2pnode.cli.recipes.progress import ProgressDisplay, reachable_members
+from p2pnode.cli.recipes.progress import progress_display, reachable_members
 from p2pnode.cli.recipes.recipe_options import NODE_DIRECTORY
 from p2pnode.cli.recipes.run_flags import RunFlags
 from p2pnode.cli.recipes.train_view import describe_comparison, describe_scores
@@ -264,10 +264,10 @@ class _Member:
             seed=self._options.seed,
         )
         report_at = 0.0
-        with ProgressDisplay(self._screen, lambda: reachable_members(swarm.status())) as progress:
+        with progress_display(self._screen, lambda: reachable_members(swarm.status())) as show:
             for number, loss in session.train():
                 note = f"round {number} of {TRAINING_ROUNDS}, pooled held-out loss {loss:.3f}"
-                progress.update(note)
+                show(note)
                 if time.monotonic() >= report_at:
                     report_at = time.monotonic() + REPORT_INTERVAL_S
                     with swarm.shared():

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from p2pnode.cli.recipes.progress import ProgressDisplay
+from p2pnode.cli.recipes.progress import progress_display
 from p2pnode.cli.render import Screen
 from p2pnode.protocols.api.events import Activity
 from p2pnode.status.node import MemberStatus
@@ -34,10 +34,10 @@ def show_steps(stderr: io.StringIO) -> str:
 
     stdout = io.StringIO()
     screen = Screen(as_json=True, stdout=stdout, stderr=stderr)
-    with ProgressDisplay(screen, members, clock=lambda: 2.0 * step) as progress:
+    with progress_display(screen, members, clock=lambda: 2.0 * step) as show:
         while step < 50:
             step += 1
-            progress.update(f"step {step}")
+            show(f"step {step}")
     assert not stdout.getvalue()
     return stderr.getvalue()
 
