@@ -256,8 +256,7 @@ def _select_run(directory: Path, name: str | None) -> tuple[Run, bool]:
         message = "the node has not entered a run yet; try again in a moment"
         raise ControlError(message, code=ErrorCode.NODE_NOT_READY)
     raise NotRunning(
-        f"no daemon runs in {directory} and none has saved a model there; "
-        f"{suggest_start(directory)}"
+        f"no node runs in {directory} and none has saved a model there; {suggest_start(directory)}"
     )
 
 

@@ -305,7 +305,7 @@ class _Member:
         written, comparison = self._write(card, has_partners=has_partners)
         if not screen.as_json:
             screen.text(describe_scores(card.scores))
-            if evaluation.pooled and evaluation.caveat != "one model":
+            if evaluation.pooled and not evaluation.is_complete:
                 screen.text(f"  pooled: {evaluation.caveat}")
             if comparison is not None and self._ending is not None:
                 text = describe_comparison(

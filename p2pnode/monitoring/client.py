@@ -43,7 +43,7 @@ async def ask_async(
                 answer = json.loads(await reader.readline())
     except TimeoutError:
         raise TimeoutError(
-            f"the daemon in {directory} did not respond within {timeout:.0f} s; try again"
+            f"the node in {directory} did not respond within {timeout:.0f} s; try again"
         ) from None
     except (OSError, ValueError):  # A daemon that dies mid-answer leaves invalid JSON.
         raise NotRunning(_explain_no_answer(directory)) from None
@@ -64,8 +64,8 @@ def _explain_no_answer(directory: Path) -> str:
     with contextlib.suppress(OSError):  # The directory does not exist.
         if is_full(directory):
             return (
-                f"no daemon responds in {directory}, whose disk is full; free some space, and a "
-                "waiting daemon will continue automatically"
+                f"no node responds in {directory}, whose disk is full; free some space, and a "
+                "waiting node will continue automatically"
             )
     holder = lock_holder(directory)
     if holder is not None and holder.is_remote:
@@ -84,8 +84,8 @@ def _explain_no_answer(directory: Path) -> str:
     for nearby in (directory / "node", *map(Path, sorted(glob("*/node") + glob("*node")))):
         if lock_holder(nearby) is not None:
             option = f"--data-dir {shlex.quote(str(nearby))}"
-            return f"no daemon runs in {directory}, but a node runs in {nearby}; pass `{option}`"
-    return f"no daemon runs in {directory}; {suggest_start(directory)}"
+            return f"no node runs in {directory}, but a node runs in {nearby}; pass `{option}`"
+    return f"no node runs in {directory}; {suggest_start(directory)}"
 
 
 def ask(directory: Path, request: dict[str, Any], timeout: float = 10.0) -> dict[str, Any]:

@@ -74,6 +74,14 @@ class SwarmEvaluation:
     pooled: PooledEvaluation | None = None
 
     @property
+    def is_complete(self) -> bool:
+        """True if the pooled metrics describe one model, on all samples of all these members."""
+        if (pooled := self.pooled) is None:
+            return False
+        lacks_classes = 0 < pooled.class_count < pooled.count
+        return pooled.is_exact and pooled.members == len(self.members) and not lacks_classes
+
+    @property
     def caveat(self) -> str:
         """Which models and samples the pooled metrics describe. Show it wherever they are shown."""
         if (pooled := self.pooled) is None:

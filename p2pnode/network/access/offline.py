@@ -52,7 +52,7 @@ def offline_access(config: Config) -> Iterator[tuple[Access, Routes]]:
     """
     if config.open or not (config.data_dir / key_file.FILE).exists():
         raise NotRunning(
-            f"no daemon runs in {config.data_dir}, and none has created or joined a swarm there; "
+            f"no node runs in {config.data_dir}, and none has created or joined a swarm there; "
             f"{suggest_start(config.data_dir)}"
         )
     with contextlib.closing(Store(config.data_dir)) as store:

@@ -294,7 +294,7 @@ def test_points_to_the_node_within_a_models_directory(tmp_path: Path) -> None:
 
 @pytest.mark.realtime
 def test_reports_running_node_without_control_socket(directory: Path) -> None:
-    with pytest.raises(NotRunning, match="no daemon runs"):
+    with pytest.raises(NotRunning, match="no node runs"):
         ask(directory, {"do": "status"})
     store = Store(directory)
     with raises(ErrorCode.NOT_RUNNING) as caught:
