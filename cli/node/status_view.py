@@ -29,7 +29,7 @@ from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.quoting import list_names
 from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.evaluation import MemberEvaluation, SwarmEvaluation
-from p2pnode.status.network import AccessState, DiscoveryStatus, NatStatus, Reach, ReachabilityState
+from p2pnode.status.network import AccessState, NatStatus, Reach, ReachabilityState
 from p2pnode.status.node import (
     SHORT_ID_LENGTH,
     MemberStatus,
@@ -120,8 +120,7 @@ def status_lines(status: NodeStatus, directory: Path, *, verbose: bool = False) 
     blocks = [_aligned(answers), _aligned(context), evaluation_lines(status.evaluation)]
     if verbose:
         blocks.append(_aligned([*_exchange_rows(status), *_component_rows(status)]))
-        if status.peer_list:
-            blocks.append(plain(PEER_COLUMNS, [_peer_cells(link) for link in status.peer_list]))
+        blocks.append(link_table(status.peer_list))
     return "\n\n".join("\n".join(block) for block in blocks if block).splitlines()
 
 
@@ -454,46 +453,16 @@ def _format_downloads(downloads: Sequence[DownloadStatus]) -> str:
 
 
 def _component_rows(status: NodeStatus) -> Iterator[Row]:
-    """Yield the state of each component. The reasons for failures are in the alerts."""
+    """Failures of components are in the alerts."""
     if status.nat is not None:
         yield "reach", _format_nat(status.nat)
     yield "peers", f"{count(status.peers)} active, {count(status.peers_known)} more known"
     for source in status.discovery:
-        yield "discovery", f"{source.source}: {_format_discovery(source)}"
-    yield "trainer", f"{status.trainer.state}, {counted(status.trainer.restarts, 'restart')}"
-    yield "storage", "failing" if status.storage_failures else "ok"
-    for sink in status.metrics:
-        yield "metrics", f"{sink.sink}: {'failing' if sink.error else 'ok'}"
-    if checkpoint := _format_checkpoint(status):
-        yield "checkpoint", checkpoint
-
-
-def _format_discovery(source: DiscoveryStatus) -> str:
-    parts = []
-    if source.last_success_s is None:
-        parts.append("found no peer yet")
-    else:
-        parts.append(f"found {source.found}, {_ago(source.last_success_s)}")
-    if source.last_error:
-        parts.append(f"failed {_ago(source.last_error_s)}: {source.last_error}")
-    if source.next_try_s is not None:
-        parts.append(f"next try in {duration(source.next_try_s)}")
-    else:
-        parts.append("listens" if source.listens else "waits until peers are missing")
-    return "; ".join(parts)
-
-
-def _format_checkpoint(status: NodeStatus) -> str:
+        result = "no result yet" if source.found is None else f"found {source.found}"
+        yield "discovery", f"{source.source}: {result}"
     last = status.checkpoint
-    parts = []
     if last.number:
-        parts.append(f"number {last.number}, {duration(last.age_s)} old, {size(last.bytes)}")
-        seconds = number(last.seconds, digits=2)
-        parts.append(f"took {seconds} s, {percent(last.share)} of uptime in total")
-    if status.bytes_written:
-        caveat = ", without the loop's own writes" if status.is_custom_loop else ""
-        parts.append(f"{size(status.bytes_written)} written to disk since the start{caveat}")
-    return "; ".join(parts)
+        yield "checkpoint", f"number {last.number}, {duration(last.age_s)} old, {size(last.bytes)}"
 
 
 def _problem_rows(problems: Sequence[Alert], *, is_loop: bool) -> Iterator[Row]:
@@ -527,20 +496,9 @@ def _peer_cells(link: LinkStatus) -> tuple[str, ...]:
     )
 
 
-def peer_lines(link: LinkStatus) -> list[str]:
-    """Describe one peer in 80 columns. The first line holds only its id, for easy copying."""
-    state = "active" if link.active else "not active"
-    exchanges = (
-        f"  {count(link.offers)} offers, {count(link.merges)} merges, "
-        f"last exchange {_ago(link.last_exchange_s)}"
-    )
-    quality = f"round trip {_milliseconds(link.round_trip_s)}, score {number(link.score, digits=1)}"
-    return [
-        link.peer_id,
-        f"  {state}, {link.via} at {_short_address(link)} for {duration(link.since_s)}",
-        *([exchanges] if link.offers or link.merges else []),  # Only whole models are offered.
-        f"  {quality}, {size(link.bytes_sent)} sent, {size(link.bytes_received)} received",
-    ]
+def link_table(links: Sequence[LinkStatus]) -> list[str]:
+    """Return a table with one row per link, or nothing without links."""
+    return plain(PEER_COLUMNS, map(_peer_cells, links)) if links else []
 
 
 def member_rows(status: NodeStatus) -> list[tuple[str, ...]]:

@@ -25,7 +25,7 @@ from p2pnode.network.transport import Transport
 from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.jobs.job_runner import CoreJob
 from p2pnode.node.join_attempts import JoinAttempts
-from p2pnode.node.report_log import CheckpointEvents, log_report
+from p2pnode.node.report_log import log_report
 from p2pnode.node.suspension import until_woken
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
@@ -85,7 +85,6 @@ class CoreDriver:
         model_differences: For peers whose models compute another function, how they differ.
         merged_with: Authors of the last merge, whether or not it was kept.
         contributors: How often each member's updates, models or checkpoints were applied.
-        checkpoint_events: The latest adoptions, rejections and rollbacks of ledger checkpoints.
     """
 
     def __init__(self, on_effect: Callable[[fx.Effect], None] = lambda effect: None) -> None:
@@ -106,7 +105,6 @@ class CoreDriver:
         self._replaced: set[PeerId] = set()  # Members, each of which is reported once.
         self.merged_with: tuple[PeerId, ...] = ()
         self.contributors: dict[PeerId, int] = {}
-        self.checkpoint_events = CheckpointEvents()
         self.has_had_peer = asyncio.Event()
         self._unconnected = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -290,7 +288,6 @@ class CoreDriver:
                 self._store_record(effect, parts)
             case fx.Report():
                 self._track_report(effect)
-                self.checkpoint_events.record(effect)
                 log_report(effect, self.links.get(effect.peer, "-") if effect.peer else "-")
         if isinstance(parts, Components):
             self._carry_out_learning(parts, effect)

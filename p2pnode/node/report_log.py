@@ -1,4 +1,4 @@
-"""Log the core's reports, one line each, and remember those about ledger checkpoints."""
+"""Log the core's reports, one line each."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.quoting import quote
-from p2pnode.status.node import CheckpointEvent
 
 peers_log = logging.getLogger("p2pnode.peers")
+adoption_log = logging.getLogger("p2pnode.adoption")
 # A report that also raises an alert is logged at a lower level than the alert.
 LINES = {
     ReportKind.BANNED: (DEBUG, "%(text)s"),
@@ -44,30 +44,6 @@ CHECKPOINT_LEVELS = {
     ReportKind.CHECKPOINT_PROVEN: INFO,
     ReportKind.ROLLED_BACK: WARNING,
 }
-CHECKPOINT_EVENTS_MAX = 8  # Readers of the status poll far more often than that many occur.
-
-
-class CheckpointEvents:
-    """Remembers the reports about ledger checkpoints for the status.
-
-    Attributes:
-        latest: The most recent events, oldest first.
-    """
-
-    def __init__(self) -> None:
-        self.latest: tuple[CheckpointEvent, ...] = ()
-
-    def record(self, report: fx.Report) -> None:
-        """Remember `report` if it concerns a ledger checkpoint."""
-        if report.kind not in CHECKPOINT_LEVELS:
-            return
-        event = CheckpointEvent(
-            number=self.latest[-1].number + 1 if self.latest else 1,
-            kind=report.kind.value,
-            sources=tuple(map(peer_text, report.authors)),
-            message=report.text,
-        )
-        self.latest = (*self.latest, event)[-CHECKPOINT_EVENTS_MAX:]
 
 
 def log_report(report: fx.Report, address: str) -> None:
@@ -76,7 +52,7 @@ def log_report(report: fx.Report, address: str) -> None:
     if report.kind is ReportKind.PEER_FAULT:
         peer_fault(peer, address, report.text, report.penalty)
     elif report.kind in CHECKPOINT_LEVELS:
-        peers_log.log(CHECKPOINT_LEVELS[report.kind], "%s", report.text)
+        adoption_log.log(CHECKPOINT_LEVELS[report.kind], "%s", report.text)
     elif report.kind in LINES:
         authors = ", ".join(map(peer_text, report.authors))
         level, template = LINES[report.kind]

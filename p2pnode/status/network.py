@@ -181,21 +181,12 @@ class DiscoveryStatus:
     """One discovery source.
 
     Attributes:
-        source: Its name, such as "mdns" or "peers".
-        listens: True if the source pushes addresses, False if it is polled.
+        source: Its name, such as "mdns" or "dht".
         found: Number of addresses from its last poll. If it pushes addresses, the number retained.
+            None until it has answered or failed.
         error: The current failure, which the next success clears.
-        last_error: The most recent failure, even if the source has recovered.
-        last_error_s: Time since that failure.
-        last_success_s: Time since the last success.
-        next_try_s: Time until the next attempt.
     """
 
     source: str
-    listens: bool = False
-    found: int = 0
+    found: int | None = None
     error: str | None = None
-    last_error: str | None = None
-    last_error_s: float | None = None
-    last_success_s: float | None = None
-    next_try_s: float | None = None

@@ -102,16 +102,12 @@ class CheckpointStatus:
         age_s: Time since it was written.
         bytes: Its size on disk.
         steps: The local steps that it includes.
-        seconds: How long it took to write.
-        share: Fraction of the node's uptime spent on all checkpoints.
     """
 
     number: int | None = None
     age_s: float | None = None
     bytes: int | None = None
     steps: int | None = None
-    seconds: float | None = None
-    share: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -255,23 +251,6 @@ class Contributor:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CheckpointEvent:
-    """Something that happened to a peer's ledger checkpoint.
-
-    Attributes:
-        number: Counts these events from 1, since the node's start.
-        kind: `checkpoint_adopted`, `checkpoint_rejected`, `checkpoint_proven` or `rolled_back`.
-        sources: The ids of the peers that the checkpoint came from.
-        message: The line in the node's log.
-    """
-
-    number: int
-    kind: str
-    sources: tuple[str, ...]
-    message: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeReport:
     """A node's main figures. A value is None if it is unknown or does not apply.
 
@@ -385,7 +364,6 @@ class NodeStatus(NodeReport):
     ledger_digest: str | None = None  # Equal on members that have the same entries.
     state_digest: str | None = None  # Equal on members that have the same shared model.
     bytes_per_gradient: float | None = None  # All received bytes, per received ledger entry.
-    checkpoint_events: tuple[CheckpointEvent, ...] = ()  # The latest events, oldest first.
 
     # Membership
     access: AccessState | None = None  # Whether this node is a member.
@@ -421,7 +399,6 @@ class NodeStatus(NodeReport):
     # Storage and metric sinks
     storage_failures: Mapping[StoragePart, str] = field(default_factory=dict)
     checkpoint: CheckpointStatus = CheckpointStatus()  # The newest checkpoint.
-    bytes_written: int | None = None  # Disk writes of the node and its trainer. Linux only.
     metrics: tuple[SinkStatus, ...] = ()  # The metric sinks.
 
 

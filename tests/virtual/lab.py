@@ -303,8 +303,8 @@ def _make_node(*arguments: Any) -> LoopNode:
 class _Forwarder(loop_process._Forwarder):
     """All nodes share the root logger, and each must forward only its own warnings."""
 
-    def __init__(self, on_warning: Any) -> None:
-        super().__init__(on_warning)
+    def __init__(self, on_log: Any) -> None:
+        super().__init__(on_log)
         start = current.get()
         self.addFilter(lambda _: current.get(None) is start and not scheduling.is_in_thread())
 

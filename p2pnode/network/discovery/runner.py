@@ -52,20 +52,16 @@ class SourceState:
 
     name: str
     source: PollSource | PushSource
-    found: int = 0
-    last_success: float | None = None
+    found: int | None = None
+    last_push: float | None = None
     error: str | None = None  # Cleared by the next success.
-    last_error: str | None = None
-    last_failure: float | None = None
-    next_try: float | None = None
     last_poll: asyncio.Task[Any] | None = None  # The last poll, which may ignore cancellation.
     pushed: dict[str, None] = field(default_factory=dict)  # An ordered set, oldest first.
 
     def fail(self, reason: str) -> None:
         """Record a failure, which the node reports as an alert."""
-        self.error = self.last_error = reason
+        self.error = reason
         self.found = len(self.pushed)
-        self.last_failure = time.monotonic()
 
 
 class SourceError(Exception):
@@ -96,26 +92,10 @@ class Discovery:
         self._peers_needed = asyncio.Event()
         self._states = [SourceState(name, source) for name, source in sources.items()]
 
-    def status(self, now: float) -> tuple[DiscoveryStatus, ...]:
-        """Return the state of each source at the monotonic time `now`."""
-
-        def seconds_since(moment: float | None) -> float | None:
-            return None if moment is None else round(now - moment, 3)
-
-        def seconds_until(moment: float | None) -> float | None:
-            return None if moment is None else round(max(0.0, moment - now), 3)
-
+    def status(self) -> tuple[DiscoveryStatus, ...]:
+        """Return the state of each source."""
         return tuple(
-            DiscoveryStatus(
-                source=state.name,
-                listens=isinstance(state.source, PushSource),
-                found=state.found,
-                error=state.error,
-                last_error=state.last_error,
-                last_error_s=seconds_since(state.last_failure),
-                last_success_s=seconds_since(state.last_success),
-                next_try_s=seconds_until(state.next_try),
-            )
+            DiscoveryStatus(source=state.name, found=state.found, error=state.error)
             for state in self._states
         )
 
@@ -152,11 +132,6 @@ class Discovery:
         delay_s = min(RETRY_S_MIN * 2.0 ** min(attempts, BACKOFF_EXPONENT_MAX), RETRY_S_MAX)
         return delay_s * self._rng.uniform(1 - JITTER, 1 + JITTER)
 
-    async def _retry_later(self, state: SourceState, failures: int) -> None:
-        delay_s = self._backoff_s(failures)
-        state.next_try = time.monotonic() + delay_s
-        await asyncio.sleep(delay_s)
-
     async def _until_needed(self, seconds: float | None) -> bool:
         """Wait at most `seconds` for the core to start needing peers. Return True if it did."""
         with suppress(TimeoutError):
@@ -171,14 +146,13 @@ class Discovery:
         last: tuple[str, ...] | None = None
         while True:
             if not (self._needs_peers or source.announces):
-                state.next_try = None
                 await self._until_needed(None)
                 repeats = 0
             try:
                 result = await self._poll_once(source, state)
             except SourceError as error:
                 state.fail(str(error))
-                await self._retry_later(state, failures)
+                await asyncio.sleep(self._backoff_s(failures))
                 failures += 1
                 continue
             failures = 0
@@ -186,11 +160,9 @@ class Discovery:
             last = result
             state.error = None
             state.found = len(result)
-            state.last_success = time.monotonic()
             if result:
                 self._found(result)
             delay_s = self._backoff_s(repeats if self._needs_peers else BACKOFF_EXPONENT_MAX)
-            state.next_try = time.monotonic() + delay_s
             if await self._until_needed(delay_s):
                 repeats = 0
 
@@ -215,13 +187,12 @@ class Discovery:
     async def _listen(self, source: PushSource, state: SourceState) -> None:
         failures = 0
         while True:
-            state.next_try = None
             started_at = time.monotonic()
             async with _running(lambda: source.listen(self._push_callback(state))) as task:
                 state.fail(await _wait_for_failure(task, state))
-            if (state.last_success or 0.0) >= started_at:
+            if (state.last_push or 0.0) >= started_at:
                 failures = 0
-            await self._retry_later(state, failures)
+            await asyncio.sleep(self._backoff_s(failures))
             failures += 1
 
     def _push_callback(self, state: SourceState) -> OnAddresses:
@@ -240,7 +211,7 @@ class Discovery:
                 del state.pushed[next(iter(state.pushed))]
             state.error = None
             state.found = len(state.pushed)
-            state.last_success = now
+            state.last_push = now
             if new:
                 self._found(tuple(new))
 
@@ -279,7 +250,7 @@ async def _wait_for_failure(task: asyncio.Task[Any], state: SourceState) -> str:
     """Wait until a push source ends or hangs, and return the reason."""
     started_at = time.monotonic()
     while not task.done():
-        last_activity = max(started_at, state.last_success or 0.0)
+        last_activity = max(started_at, state.last_push or 0.0)
         remaining_s = last_activity + SILENCE_S_MAX - time.monotonic()
         if remaining_s <= 0:
             return f"unresponsive for {SILENCE_S_MAX:g} s"

@@ -14,6 +14,7 @@ from pathlib import Path
 from p2pnode.errors import redact
 from p2pnode.ipc.calls import NodeEvent, Notice
 from p2pnode.network import fault_log
+from p2pnode.node.report_log import adoption_log
 from p2pnode.protocols.wire.quoting import list_names
 from p2pnode.status import alerts
 from p2pnode.status.alerts import Alert, AlertCode, Severity
@@ -54,17 +55,12 @@ class AlertReporter:
         self._shown_partners: set[str] = set()
         self._has_shown_no_peers = False  # Since the node last had a peer.
         self._polls_without_name = 0
-        self._last_event = 0  # The number of the last `CheckpointEvent` that was shown.
 
     def on_status(self, status: NodeStatus) -> None:
-        """Report new partners and checkpoints."""
+        """Report new partners."""
         if status.peers:
             self._has_shown_no_peers = False
             self._show_partners(status)  # Without a peer, updates are only replayed from the disk.
-        for event in status.checkpoint_events:
-            if event.number > self._last_event:
-                self._last_event = event.number
-                self._show(event.message)
 
     def on_alert(self, alert: Alert, *, expects_peers: bool) -> None:
         """Show an alert that has just appeared, unless it would be a repetition.
@@ -84,9 +80,12 @@ class AlertReporter:
                 return
         self._show(f"{alert.severity}: {alert}")
 
-    def on_warning(self, record: logging.LogRecord) -> None:
-        """Show the first line of a logged warning or error, once."""
-        if record.name in _SKIPPED_LOGGERS:
+    def on_log(self, record: logging.LogRecord) -> None:
+        """Show each report about an adoption, and the first line of any other warning once."""
+        if record.name == adoption_log.name:
+            self._show(record.getMessage())
+            return
+        if record.levelno < logging.WARNING or record.name in _SKIPPED_LOGGERS:
             return
         text = redact(record.getMessage()).partition("\n")[0]
         pattern = _FIGURE.sub("", text)

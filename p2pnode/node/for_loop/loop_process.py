@@ -29,16 +29,16 @@ log = logging.getLogger(__name__)
 
 
 class _Forwarder(logging.Handler):
-    """Passes warnings from any thread to a function in the event loop."""
+    """Passes log records from any thread to a function in the event loop."""
 
-    def __init__(self, on_warning: Callable[[logging.LogRecord], None]) -> None:
-        super().__init__(logging.WARNING)
+    def __init__(self, on_log: Callable[[logging.LogRecord], None]) -> None:
+        super().__init__(logging.INFO)
         self._loop = asyncio.get_running_loop()
-        self._on_warning = on_warning
+        self._on_log = on_log
 
     def emit(self, record: logging.LogRecord) -> None:
         with suppress(RuntimeError):  # The event loop has ended.
-            self._loop.call_soon_threadsafe(self._on_warning, record)
+            self._loop.call_soon_threadsafe(self._on_log, record)
 
 
 class _Server:
@@ -74,7 +74,7 @@ class _Server:
             self._node.set_result(node)
             self._listening.add_done_callback(lambda task: stop())
             log_to_stderr(start.config.log_level)
-            logging.root.addHandler(_Forwarder(node.reporter.on_warning))
+            logging.root.addHandler(_Forwarder(node.reporter.on_log))
             warn_of_dropped_settings(start.config)
             return node
 

@@ -1,4 +1,4 @@
-"""Commit the checkpoints of a running node, and measure their cost.
+"""Commit the checkpoints of a running node.
 
 The training process first makes the model file durable. Only then is the checkpoint's note
 committed, together with the core's saved state, and only from then on does the checkpoint count.
@@ -42,14 +42,9 @@ class CheckpointWriter:
         self._saved_state = saved_state
         self._checkpoints = disk.store.checkpoints
         self._number = 0
-        self._created_at = time.monotonic()
-        self._started_at = 0.0
-        self._last_duration_s = 0.0
-        self._total_duration_s = 0.0
 
     def begin(self) -> Path:
-        """Start timing the next checkpoint, and return the path of its file."""
-        self._started_at = time.monotonic()
+        """Start the next checkpoint, and return the path of its file."""
         self._number, path = self._checkpoints.next()
         return path
 
@@ -77,20 +72,15 @@ class CheckpointWriter:
             memory=encode_saved_state(self._saved_state()),
         )
         await self._disk.run(lambda: self._checkpoints.commit(checkpoint))
-        self._last_duration_s = time.monotonic() - self._started_at
-        self._total_duration_s += self._last_duration_s
 
     def status(self) -> CheckpointStatus:
         """Describe the newest checkpoint."""
         last = self._checkpoints.newest
         if last is None:
             return CheckpointStatus()
-        uptime_s = max(time.monotonic() - self._created_at, 1e-9)
         return CheckpointStatus(
             number=last.number,
             age_s=round(max(0.0, time.time() - last.created), 3),
             bytes=last.size,
             steps=last.steps,
-            seconds=round(self._last_duration_s, 3) if self._total_duration_s else None,
-            share=round(self._total_duration_s / uptime_s, 4),
         )

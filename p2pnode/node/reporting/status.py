@@ -12,7 +12,6 @@ import time
 from dataclasses import asdict, replace
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
-from pathlib import Path
 from typing import Any
 
 from p2pnode.config.addresses import CIRCUIT
@@ -37,7 +36,7 @@ from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.messages import RunNotice
 from p2pnode.status.alert_rules import derive_alerts
 from p2pnode.status.holdup import find_holdup
-from p2pnode.status.network import AccessState, DiscoveryStatus
+from p2pnode.status.network import AccessState
 from p2pnode.status.node import (
     SHORT_ID_LENGTH,
     AbsentMember,
@@ -202,7 +201,6 @@ def _with_ledger(
         progress=tuple(each for each in contributions(members_of(core)) if each.plan),
         holdup=find_holdup(progress, parts.config.data_dir, now),
         absent_members=_absent_members(parts, core),
-        checkpoint_events=driver.checkpoint_events.latest,
         ledger_digest=ledger.ledger,
         state_digest=ledger.state_digest or None,
         bytes_per_gradient=status.bytes_received / entries if entries else None,
@@ -324,13 +322,6 @@ def _with_network(
         )
         for peer, refusal in reversed(driver.refusals.items())
     )
-    # Contacts learned from other members are shown as one more discovery source.
-    peer_exchange = DiscoveryStatus(
-        source="peers",
-        listens=True,
-        found=core.passive_count,
-        last_success_s=0.0 if core.passive_count else None,
-    )
     return replace(
         status,
         join=best_address(parts.transport.addresses),
@@ -342,7 +333,7 @@ def _with_network(
             for peer, text in driver.model_differences.items()
             if peer not in parts.access.roster.banned
         },
-        discovery=(*parts.discovery.status(now), peer_exchange),
+        discovery=parts.discovery.status(),
         fetches=core.fetching,
         rates=RateLimits(upload=rates.upload or None, download=rates.download or None),
         data_cap=parts.data_cap.status(),
@@ -382,23 +373,8 @@ def _with_storage(status: NodeStatus, parts: Components, driver: CoreDriver) -> 
         status,
         storage_failures={part: error for part, error in failures.items() if error is not None},
         checkpoint=parts.checkpoints.status(),
-        bytes_written=_bytes_written(parts.trainer.pid),
         metrics=parts.metrics.status(),
     )
-
-
-def _bytes_written(trainer_pid: int | None) -> int | None:
-    """Return the bytes that both processes have written to disk. Linux only; see proc(5)."""
-    processes = ["self", trainer_pid] if trainer_pid else ["self"]
-    written = 0
-    for process in processes:
-        try:
-            lines = Path(f"/proc/{process}/io").read_text("ascii").splitlines()
-        except OSError:
-            return None
-        counts = dict(line.split(": ") for line in lines)
-        written += int(counts["write_bytes"]) - int(counts["cancelled_write_bytes"])
-    return None if written < 0 else written
 
 
 def _rounded(value: float | None) -> float | None:

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from p2pnode.cli.node import status_view
-from p2pnode.protocols.core.status import LinkStatus
 from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.status.alert_rules import derive_alerts
@@ -19,32 +18,9 @@ from p2pnode.status.network import AccessState
 from p2pnode.status.node import MemberStatus, NodeState, NodeStatus
 from p2pnode.status.serialization import from_json
 
-NEVER_TRIED = {
-    "source": "mdns",
-    "found": 0,
-    "error": None,
-    "last_success_s": None,
-    "next_try_s": None,
-    "listens": True,
-}
-WORKS = {
-    "source": "dht",
-    "found": 3,
-    "error": None,
-    "last_error": "OSError: nobody answers",
-    "last_error_s": 600.0,
-    "last_success_s": 12.0,
-    "next_try_s": 200.0,
-}
-FAILS = {
-    "source": "join",
-    "found": 0,
-    "error": "OSError: gone",
-    "last_error": "OSError: gone",
-    "last_error_s": 4.0,
-    "last_success_s": 90.0,
-    "next_try_s": 7.0,
-}
+NEVER_TRIED = {"source": "mdns"}
+WORKS = {"source": "dht", "found": 3}
+FAILS = {"source": "join", "found": 0, "error": "OSError: gone"}
 
 
 def peer(number: int, **more: Any) -> dict[str, Any]:
@@ -169,8 +145,6 @@ def test_status_stays_within_a_screen(peers: int) -> None:
         "number": 12,
         "age_s": 7.0,
         "bytes": 1_234_567,
-        "seconds": 0.04,
-        "share": 0.002,
         "steps": 900,
     }
     busy = document(
@@ -188,7 +162,7 @@ def test_status_stays_within_a_screen(peers: int) -> None:
         "behind a router or firewall, seen as 192.0.2.7:1, 192.0.2.8:2, reached by 2 relays" in text
     )
     assert "data cap 5 MB of 20 MB today" in text
-    expected = "number 12, 7 s old, 1.23 MB; took 0.04 s, 0.2 % of uptime in total"
+    expected = "number 12, 7 s old, 1.23 MB"
     assert re.search(rf"checkpoint +{re.escape(expected)}", text), text
 
 
@@ -234,47 +208,11 @@ def test_peer_table_shows_route_and_round_trip() -> None:
     assert second[6] == "-"
 
 
-def test_a_peer_fits_an_ordinary_terminal_and_its_id_can_be_copied() -> None:
-    far = {
-        "address": "/ip4/203.113.250.250/tcp/65535/p2p/12D3KooWrelay/p2p-circuit",
-        "since_s": 86_000.0,
-        "round_trip_s": 9.999,
-    }
-    link = peer(
-        7,
-        via="relayed",
-        active=False,
-        offers=12_345,
-        merges=12_345,
-        last_exchange_s=3599.0,
-        score=99.9,
-        **far,
-    )
-    lines = status_view.peer_lines(from_json(LinkStatus, link))
-    assert lines[0] == link["peer_id"], "alone in its line"
-    assert max(map(len, lines)) <= 80
-    assert lines[1:] == [
-        "  not active, relayed at /ip4/203.113.250.250/tcp/65535 for 23 h 53 min",
-        "  12,345 offers, 12,345 merges, last exchange 59 min 59 s ago",
-        "  round trip 9999 ms, score 99.9, 1.23 MB sent, 999 B received",
-    ]
-    without_models = "".join(status_view.peer_lines(LinkStatus(peer_id="12D3KooWbob")))
-    assert "None" not in without_models
-    assert "merges" not in without_models
-
-
-def test_shows_last_success_error_and_retry_of_each_discovery_source() -> None:
-    lines = {line.split()[1]: line for line in shown(document()) if line.startswith("discovery")}
-    assert (
-        "found 0, 1 min 30 s ago; failed 4 s ago: OSError: gone; next try in 7 s" in lines["join:"]
-    )
-    assert (
-        "found 3, 12 s ago; failed 10 min ago: OSError: nobody answers; next try in 3 min 20 s"
-        in lines["dht:"]
-    )
-    assert "found no peer yet; listens" in lines["mdns:"]
-    lines = shown(document(discovery=[{**NEVER_TRIED, "listens": False}]))
-    assert "waits until peers are missing" in "\n".join(lines)
+def test_shows_the_result_or_error_of_each_discovery_source() -> None:
+    text = text_with()
+    assert "dht: found 3" in text
+    assert "mdns: no result yet" in text
+    assert re.search(rf"OSError: gone.*{AlertCode.DISCOVERY_FAILING}", text)
 
 
 def test_tolerates_missing_fields() -> None:
@@ -325,13 +263,6 @@ def test_drift_is_shown_if_there_is_any(drift: str) -> None:
     text = text_with(2, mode="sparse", ledger={}, drift=drift)
     assert ("drift" in text) == (drift != "none")
     assert ("BatchNorm" in text) == (drift == "uncorrected")
-
-
-@pytest.mark.parametrize("is_loop", [False, True])
-def test_bytes_written_do_not_claim_to_cover_a_loop(is_loop: bool) -> None:
-    text = text_with(2, bytes_written=270_000, is_custom_loop=is_loop)
-    assert "270 kB written to disk" in text
-    assert ("without the loop's own writes" in text) == is_loop
 
 
 def test_a_node_in_conflict_is_not_shown_as_in_sync() -> None:

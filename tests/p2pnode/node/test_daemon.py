@@ -123,7 +123,6 @@ def test_two_daemons_learn_together(start_daemon: Callable[..., Daemon], mode: s
         assert status["errors"] == 0
         assert [row["peer_id"] for row in status["peer_list"]] == [other.status()["peer_id"]]
         assert status["peer_list"][0]["bytes_received"] > 0
-        assert status["bytes_written"] is not None, "the kernel reports on both processes"
         roster = ask(node.directory, {"do": "peers"})["roster"]
         creator = a.status()["peer_id"]
         assert [(row["peer_id"], row["is_creator"]) for row in roster] == [

@@ -18,7 +18,8 @@ from p2pnode.config.config import PRESETS
 from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
 from p2pnode.learning.files.sum_store import NEW_FILE
 from p2pnode.node.persistence import ledger_writer
-from p2pnode.protocols.api.effects import ReportKind
+from p2pnode.node.report_log import adoption_log, log_report
+from p2pnode.protocols.api.effects import Report, ReportKind
 from p2pnode.protocols.api.jobs import Adopted, Applied, Inspected, StepsTaken, Verdict
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -168,19 +169,14 @@ async def test_groups_that_ran_at_different_times_end_with_one_model(
         await until(lambda: all(ledger_of(node).participants == 4 for node in nodes))
         await until(lambda: all(node.status().test_accuracy > LEARNED for node in nodes))
         await settle(nodes)
-        peer_ids = {node.peer_id for node in nodes}
-        events = [event for node in nodes for event in node.status().checkpoint_events]
-    adoptions = [event for event in events if event.kind == ReportKind.CHECKPOINT_ADOPTED.value]
-    assert len(adoptions) >= 2
-    for event in adoptions:
-        assert event.sources
-        assert set(event.sources) <= peer_ids
-        assert event.message in caplog.messages
+    assert sum(record.name == adoption_log.name for record in caplog.records) >= 2
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("mode", ["sparse", pytest.param("scalars", marks=pytest.mark.quality)])
-async def test_trainer_that_is_killed_after_compaction_recovers(make: Make, mode: str) -> None:
+async def test_trainer_that_is_killed_after_compaction_recovers(
+    make: Make, reported: set[ReportKind], mode: str
+) -> None:
     settings = SPARSE if mode == "sparse" else {"checkpoint_every_s": NEVER_S, "local_steps": 64}
     victim = make("a", process=True, **settings)
     peer = make("b", shard_index=1, **settings)
@@ -189,7 +185,7 @@ async def test_trainer_that_is_killed_after_compaction_recovers(make: Make, mode
         await victim.checkpoint()
         await until_compacted(victim, peer, times=4)
         os.kill(victim.status().trainer.pid, signal.SIGKILL)
-        await until(lambda: ReportKind.ROLLED_BACK.value in _event_kinds(victim))
+        await until(lambda: ReportKind.ROLLED_BACK in reported)
         await until_compacted(victim, peer)
         # A probation cannot end during a pause, and until it does the node serves no checkpoint.
         await until(lambda: not any(ledger_of(node).on_probation for node in (victim, peer)))
@@ -199,7 +195,7 @@ async def test_trainer_that_is_killed_after_compaction_recovers(make: Make, mode
 
 @pytest.mark.long
 async def test_probation_saves_nothing_and_ends_in_a_rollback(
-    make: Make, monkeypatch: pytest.MonkeyPatch
+    make: Make, reported: set[ReportKind], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The verdicts are forced, because this is about what the node does with them."""
     verdict = Verdict.SUSPECT
@@ -230,15 +226,24 @@ async def test_probation_saves_nothing_and_ends_in_a_rollback(
             assert node._parts.jobs.ledger_jobs.ledger_checkpoint == saved
 
             verdict = Verdict.BAD
-            await until(lambda: ReportKind.ROLLED_BACK.value in _event_kinds(node))
+            await until(lambda: ReportKind.ROLLED_BACK in reported)
             status = node.status()
             assert status.ledger_entries < adopted_entries
             assert (ledger_of(node).distrusted, status.errors) == ((peer.peer_id,), 0)
             await until(lambda: node.status().ledger_entries > status.ledger_entries)
 
 
-def _event_kinds(node: Node) -> list[str]:
-    return [event.kind for event in node.status().checkpoint_events]
+@pytest.fixture
+def reported(monkeypatch: pytest.MonkeyPatch) -> set[ReportKind]:
+    """The kinds of reports that the nodes have logged."""
+    kinds: set[ReportKind] = set()
+
+    def record(report: Report, address: str) -> None:
+        kinds.add(report.kind)
+        log_report(report, address)
+
+    monkeypatch.setattr("p2pnode.node.driver.log_report", record)
+    return kinds
 
 
 @pytest.mark.long

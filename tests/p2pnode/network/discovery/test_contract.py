@@ -57,7 +57,7 @@ async def test_source_finds_nothing_in_empty_network_and_can_be_cancelled(
     discovery = Discovery({name: source}, found.extend, lambda: True, random.Random(1))
     running = asyncio.create_task(discovery.run())
     async with asyncio.timeout(COME_S):
-        while not (state := discovery.status(0.0)[0]).error and state.last_success_s is None:  # noqa: ASYNC110 - it tells when asked
+        while (state := discovery.status()[0]).found is None:  # noqa: ASYNC110 - it tells when asked
             await asyncio.sleep(0.01)
     running.cancel()
     await asyncio.wait([running], timeout=COME_S)

@@ -55,7 +55,7 @@ async def met(*nodes: Node) -> None:
 @pytest.mark.long
 async def test_node_is_found_through_mdns(namespace: None, tmp_path: Path) -> None:
     async with make(tmp_path / "a", mdns=True) as a:
-        await until(lambda: source(a, "mdns").last_success_s is not None)
+        await until(lambda: source(a, "mdns").found is not None)
         assert (source(a, "mdns").found, source(a, "mdns").error, a.report().peers) == (
             0,
             None,
@@ -67,6 +67,7 @@ async def test_node_is_found_through_mdns(namespace: None, tmp_path: Path) -> No
         ):
             await met(a, b)
             await until(lambda: source(a, "mdns").found == source(b, "mdns").found == 1)
+            await until(lambda: source(c, "mdns").found is not None)
             assert (c.report().peers, source(c, "mdns").found) == (0, 0)
 
 
@@ -98,8 +99,7 @@ async def test_mdns_failure_is_reported_and_recovers(
         await b.join(a.addresses[0])
         await met(a, b)
         selfish.close()
-        await until(lambda: source(b, "mdns").last_success_s is not None)
-        assert source(b, "mdns").error is None
+        await until(lambda: source(b, "mdns").error is None)
 
 
 @pytest.mark.long

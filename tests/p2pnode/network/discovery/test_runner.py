@@ -97,7 +97,7 @@ class Swarm:
         )
 
     def row(self, name: str) -> DiscoveryStatus:
-        return next(row for row in self.discovery.status(0.0) if row.source == name)
+        return next(row for row in self.discovery.status() if row.source == name)
 
     async def until(self, condition: Callable[[], Any], seconds: float = COME_S) -> None:
         async with asyncio.timeout(seconds):
@@ -140,7 +140,6 @@ async def test_failing_source_backs_off_and_recovers() -> None:
         await swarm.until(lambda: len(times) >= 6)
         assert A in swarm.found, "the other sources continue"
         assert swarm.row("moody").error == "OSError: the network is down"
-        assert swarm.row("moody").last_success_s is None
         assert swarm.row("given").error is None
         pauses = [late - early for early, late in pairwise(times)]
         assert pauses[3] > 2 * pauses[0], "the pause grows"
@@ -277,8 +276,6 @@ async def test_source_that_ends_does_not_affect_others() -> None:
             lambda: all(swarm.row(name).error for name in ("suicidal", "ends", "fails", "cancels"))
         )
         assert swarm.row("fails").error == "PermissionError: no multicast here"
-        assert swarm.row("fails").next_try_s is not None
-        assert swarm.row("ends").last_success_s is not None
 
 
 @pytest.mark.realtime
@@ -291,7 +288,7 @@ async def test_pushed_addresses_are_repeated_when_peers_are_needed() -> None:
 
     speak = asyncio.Event()
     async with running(Push("radio", listen)) as swarm:
-        await swarm.until(lambda: swarm.row("radio").last_success_s is not None)
+        await swarm.until(lambda: swarm.row("radio").found is not None)
         assert swarm.row("radio").found == 0
         swarm.needs_peers = False
         await asyncio.sleep(0.05)
@@ -357,7 +354,6 @@ async def test_silent_push_source_is_restarted(
     async with running(Push("radio", listen), given(A)) as swarm:
         await swarm.until(lambda: swarm.row("radio").error)
         assert swarm.row("radio").error == "unresponsive for 0.15 s"
-        assert swarm.row("radio").last_success_s is not None
         await swarm.until(lambda: len(starts) > 2)
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import re
-from dataclasses import replace
 from pathlib import Path
+
+import pytest
 
 from p2pnode.config.invitation import find_invitations
 from p2pnode.ipc.calls import NodeEvent, Notice
@@ -17,7 +18,7 @@ from p2pnode.node.for_loop.alert_reporter import (
     PARTNERS_MAX,
     AlertReporter,
 )
-from p2pnode.node.report_log import CheckpointEvents
+from p2pnode.node.report_log import log_report
 from p2pnode.protocols.api.effects import Report, ReportKind
 from p2pnode.status import alerts
 from p2pnode.status.alert_rules import no_peers_alert
@@ -50,7 +51,7 @@ class Loop:
 
     def log(self, level: int, text: str, logger: str = "p2pnode") -> None:
         record = logging.makeLogRecord({"name": logger, "levelno": level, "msg": text})
-        self.reporter.on_warning(record)
+        self.reporter.on_log(record)
 
     @property
     def lines(self) -> list[str]:
@@ -115,15 +116,16 @@ def test_shows_alerts_of_the_lowest_severity_once_and_for_a_few_subjects() -> No
     assert Loop().observe(many) == [AlertCode.LINK_REFUSED] * INFO_SUBJECTS_MAX
 
 
-def test_shows_each_checkpoint_event_once() -> None:
+def test_shows_each_adoption_and_rollback(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "p2pnode")
+    log_report(Report(ReportKind.CHECKPOINT_ADOPTED, None, "adopted"), "-")
+    log_report(Report(ReportKind.JOINED, None, "of no concern"), "-")
+    for _ in range(2):
+        log_report(Report(ReportKind.ROLLED_BACK, None, "rolled back"), "-")
     loop = Loop()
-    events = CheckpointEvents()
-    events.record(Report(ReportKind.CHECKPOINT_ADOPTED, None, "first"))
-    events.record(Report(ReportKind.JOINED, None, "of no concern"))
-    loop.observe(replace(status_with(), checkpoint_events=events.latest))
-    events.record(Report(ReportKind.ROLLED_BACK, None, "second"))
-    loop.observe(replace(status_with(), checkpoint_events=events.latest))
-    assert loop.lines == ["first", "second"]
+    for record in caplog.records:
+        loop.reporter.on_log(record)
+    assert loop.lines == ["adopted", "rolled back", "rolled back"]
 
 
 def test_shows_each_logged_warning_once_and_a_limited_number() -> None:
