@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.simulations.faults.partitions import partition_order, partition_side
+from p2pnode.simulations.faults.schedule import partition_order
 from p2pnode.simulations.result import Document
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import SLICES, Simulation
@@ -37,8 +37,6 @@ def _incidents(scenario: Scenario) -> Iterator[tuple[str, float, float | None]]:
         yield "islands", 0.0, scenario.islands_until_s or scenario.seconds
     if scenario.loss_fraction:
         yield "disaster", scenario.disaster_s, None
-    if scenario.flash_crowd:
-        yield "crowd joins", scenario.flash_s, None
 
 
 def frame(simulation: Simulation) -> Document:
@@ -94,7 +92,7 @@ def _sides(simulation: Simulation) -> dict[int, int]:
         return {index: scenario.island(index) for index in range(identities)}
     if not scenario.partition_for_s:
         return {}
-    part = partition_side(scenario.partition_shape, partition_order(simulation.world, identities))
+    part = partition_order(simulation.world, identities)[: identities // 2]
     return {index: int(index in part) for index in range(identities)}
 
 

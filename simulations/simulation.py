@@ -29,7 +29,7 @@ from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.fast_engine import run_fast
 from p2pnode.simulations.faults.nemesis import Nemesis
 from p2pnode.simulations.faults.plan import FaultPlan
-from p2pnode.simulations.faults.schedule import FaultKind, schedule
+from p2pnode.simulations.faults.schedule import FaultKind, ScheduledFault, schedule
 from p2pnode.simulations.result import (
     FinalLedgers,
     NodePoint,
@@ -50,7 +50,6 @@ from p2pnode.simulations.training.learners import SWARM, Learners
 from p2pnode.simulations.training.trainers import Trainers
 from p2pnode.user_code.loading import load_function
 
-BAN_CHECK_INTERVAL_S = 0.1
 OVERLAY_SAMPLE_S = 1.0  # Interval at which a healing overlay's components are counted.
 FRAMING_BYTES = 30  # Per frame on a real link: 18 for Noise (length and tag), 12 for Yamux.
 SLICES = 200  # Progress is reported this many times in a run.
@@ -72,10 +71,12 @@ class Simulation:
         ConfigError: The scenario can't be run.
     """
 
+    _nemesis_class: type[Nemesis] = Nemesis
+
     def __init__(self, scenario: Scenario, pool: ProcessPool | None = None) -> None:
         self.scenario = scenario
         world = self.world = World(scenario.seed)
-        faults = schedule(scenario, world.randomness("nemesis"))
+        faults = self._draw_faults()
         identities = scenario.nodes + sum(fault.kind is FaultKind.JOIN for fault in faults)
         self.graph = neighbors(
             scenario.topology, scenario.nodes, scenario.degree, world.seed("topology")
@@ -102,7 +103,7 @@ class Simulation:
         )
         swarm = self.swarm = SimulatedSwarm(self.environment, self.graph, identities)
         self.nodes = swarm.nodes
-        self.nemesis = Nemesis(self.environment, swarm, faults, self._start_healing)
+        self.nemesis = self._nemesis_class(self.environment, swarm, faults, self._start_healing)
 
         self._began = time.perf_counter()
         self.series: list[Point] = []
@@ -119,9 +120,10 @@ class Simulation:
             load_function("faults", scenario.faults)(FaultPlan(self.environment, swarm))
         world.at(swarm.quiet_at, swarm.pause)
         self.every(scenario.evaluate_s, self._evaluate)
-        if scenario.ban_entries:
-            self.every(BAN_CHECK_INTERVAL_S, swarm.ban_poisoners)
         self.every(OVERLAY_SAMPLE_S, self._sample_overlay)
+
+    def _draw_faults(self) -> list[ScheduledFault]:
+        return schedule(self.scenario, self.world.randomness("nemesis"))
 
     def run(self, progress: Progress | None = None, watch: Watcher | None = None) -> Result:
         """Run to the end. `progress` and `watch` are called after each slice of its time."""

@@ -18,14 +18,12 @@ from p2pnode.simulations.environment.rules import (
     DROP,
     PASS,
     loss,
+    partition,
 )
 from p2pnode.simulations.faults.contacts import only_contacts, read_contacts
-from p2pnode.simulations.faults.partitions import partition_of_shape, partition_order
-from p2pnode.simulations.faults.schedule import FaultKind, ScheduledFault, nights
+from p2pnode.simulations.faults.schedule import FaultKind, ScheduledFault, nights, partition_order
 from p2pnode.simulations.swarm.node import Environment
 from p2pnode.simulations.swarm.swarm import SimulatedSwarm
-
-BATTERY_CHECK_INTERVAL_S = 1.0
 
 
 class Nemesis:
@@ -84,8 +82,6 @@ class Nemesis:
         if scenario.loss:
             end_loss = self._rules.add(loss(scenario.loss, world.randomness("loss")))
             world.at(self._until if scenario.heal_s else math.inf, end_loss)
-        if scenario.battery_steps:
-            world.at(BATTERY_CHECK_INTERVAL_S, self._check_batteries)
 
     def _plan_partitions(self) -> None:
         """Schedule partitions, contacts and islands.
@@ -95,22 +91,8 @@ class Nemesis:
         scenario = self._scenario
         world = self._world
         if scenario.partition_for_s:
-            rule = partition_of_shape(
-                scenario.partition_shape, partition_order(world, self._swarm.identities)
-            )
-            turn_s = (
-                scenario.flap_s
-                if scenario.partition_shape == "flapping"
-                else scenario.partition_for_s
-            )
             end = scenario.partition_s + scenario.partition_for_s
-
-            def start_turn() -> None:  # A flapping partition is active on every other turn.
-                if world.now < end:
-                    world.at(min(world.now + turn_s, end), self._rules.add(rule))
-                    world.after(2 * turn_s, start_turn)
-
-            world.at(scenario.partition_s, start_turn)
+            self._plan_split(end)
             world.at(end, self._on_healing)
         if scenario.contacts:
             contacts = read_contacts(Path(scenario.contacts), scenario.nodes)
@@ -130,6 +112,12 @@ class Nemesis:
             if scenario.islands_until_s:
                 world.at(scenario.islands_until_s, connect_islands)
                 world.at(scenario.islands_until_s, self._on_healing)
+
+    def _plan_split(self, end: float) -> None:
+        world = self._world
+        order = partition_order(world, self._swarm.identities)
+        rule = partition(frozenset(order[: len(order) // 2]))
+        world.at(self._scenario.partition_s, lambda: world.at(end, self._rules.add(rule)))
 
     def _stop_node(self, fault: ScheduledFault) -> None:
         """Stop a random node that is neither a bootstrap node nor Byzantine."""
@@ -159,21 +147,3 @@ class Nemesis:
         for index in sorted(removable, key=swarm.links, reverse=True)[:num_victims]:
             swarm.stop_node(index, math.inf, silent=True)
         self._on_healing()
-
-    def _check_batteries(self) -> None:
-        """Shut down each node whose battery is empty, until it has been charged."""
-        now = self._world.now
-        scenario = self._scenario
-        if now >= self._until:
-            return
-        for index in self._honest:
-            if (
-                self._swarm.is_up(index)
-                and self._swarm.nodes[index].steps_done >= scenario.battery_steps
-            ):
-                self.injected_faults["empty batteries"] += 1
-                returns_at = min(
-                    now + scenario.charge_s, max(self._until, now + BATTERY_CHECK_INTERVAL_S * 2)
-                )
-                self._swarm.stop_node(index, returns_at, silent=False)
-        self._world.after(BATTERY_CHECK_INTERVAL_S, self._check_batteries)

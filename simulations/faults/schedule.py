@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 from random import Random
 
+from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.keys import OFF_S_MIN
 from p2pnode.simulations.scenarios.scenario import Scenario
 
@@ -66,7 +67,7 @@ def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
         owed_leave += scenario.leave_per_minute * scenario.nodes
         owed_join += scenario.join_per_minute * scenario.nodes
         for _ in range(int(owed_leave)):
-            kind = _departure(scenario, randomness)
+            kind = draw_departure(scenario, randomness)
             at = (minute + randomness.random()) * MINUTE_S
             returns_at = math.inf
             # Before faults end, so that all have the same time to recover.
@@ -88,28 +89,21 @@ def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
     returns_at = min(scenario.absent_s + scenario.absent_for_s, until)
     if returns_at - scenario.absent_s >= OFF_S_MIN:
         faults.extend(
-            ScheduledFault(scenario.absent_s, _departure(scenario, randomness), returns_at)
+            ScheduledFault(scenario.absent_s, draw_departure(scenario, randomness), returns_at)
             for _ in range(round(scenario.absent * scenario.nodes))
         )
-    faults += _replacements(scenario, randomness, until)
-    faults += [ScheduledFault(scenario.flash_s, FaultKind.JOIN)] * scenario.flash_crowd
     if scenario.loss_fraction:
         faults.append(ScheduledFault(scenario.disaster_s, FaultKind.DISASTER))
     return sorted((fault for fault in faults if fault.at < until), key=lambda fault: fault.at)
 
 
-def _departure(scenario: Scenario, randomness: Random) -> FaultKind:
+def draw_departure(scenario: Scenario, randomness: Random) -> FaultKind:
+    """Draw whether a node loses power or shuts down."""
     return FaultKind.VANISH if randomness.random() < scenario.crash_share else FaultKind.LEAVE
 
 
-def _replacements(scenario: Scenario, randomness: Random, until: float) -> list[ScheduledFault]:
-    """Every `replace_s`, stop the honest nodes except the bootstraps, and start as many others."""
-    if not scenario.replace_s:
-        return []
-    replaced = scenario.honest_nodes - len(scenario.bootstrap_nodes)
-    faults = []
-    for generation in range(1, math.ceil(until / scenario.replace_s)):
-        at = generation * scenario.replace_s
-        faults += [ScheduledFault(at, _departure(scenario, randomness)) for _ in range(replaced)]
-        faults += [ScheduledFault(at, FaultKind.JOIN)] * replaced
-    return faults
+def partition_order(world: World, identities: int) -> list[int]:
+    """Return all nodes in the random order by which this run's partition divides them."""
+    order = list(range(identities))
+    world.randomness("halves").shuffle(order)
+    return order

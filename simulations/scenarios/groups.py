@@ -15,7 +15,7 @@ from p2pnode.config.swarm_mode import DEFAULT_MODE
 from p2pnode.protocols.encoding import ENCODINGS
 from p2pnode.protocols.merging import RULES
 from p2pnode.protocols.modes import LEARNING_MODES
-from p2pnode.simulations.scenarios.keys import SHAPES, as_in_daemon, fraction, key, number, one_of
+from p2pnode.simulations.scenarios.keys import as_in_daemon, fraction, key, number, one_of
 from p2pnode.tasks.partition import SPLITS
 
 Code = Any  # A built-in name, or else the user's own: an object, or its name as in `file.py:name`.
@@ -205,13 +205,8 @@ class Churn:
     absent: float = number(0.0, "Fraction of the nodes that is off once.", high=0.99)
     absent_s: float = number(0.0, "When they stop.")
     absent_for_s: float = number(60.0, "How long they stay away.", low=2)
-    replace_s: float = number(0.0, "Interval at which new nodes replace all but the bootstraps.")
     on_share: float = number(1.0, "Fraction of the time that each node is on.", low=0.01, high=1)
     on_s: float = number(60.0, "Mean time for which it stays on.", low=0.1)
-    battery_steps: int = number(0, "Local steps that one charge lasts.")
-    charge_s: float = number(60.0, "How long a node is off while it charges.", low=2)
-    flash_crowd: int = number(0, "Number of nodes that join at once.")
-    flash_s: float = number(0.0, "When they join.")
     loss_fraction: float = number(
         0.0, "A disaster takes this fraction of the nodes: those with the most links.", high=0.99
     )
@@ -222,12 +217,8 @@ class Churn:
 class Partitions:
     """Faults: partitions."""
 
-    partition_s: float = number(0.0, "When a partition starts.")
+    partition_s: float = number(0.0, "When a partition into random halves starts.")
     partition_for_s: float = number(0.0, "How long it lasts.")
-    partition_shape: str = one_of(
-        SHAPES, "lopsided cuts off a tenth of the nodes. With bridge, one node reaches both halves."
-    )
-    flap_s: float = number(10.0, "Duration of each turn of a flapping partition.", low=0.01)
     contacts: str = key("", "A file with lines `time a b duration`. Nodes meet only then.")
     islands: int = number(
         1, "Groups that start apart. With model gossip, their initial weights differ.", low=1
@@ -258,7 +249,6 @@ class Attacks:
     poisoners: int = number(0, "They publish the opposite of their updates, at maximum size.")
     names: int = number(0, "Fake identities under which each poisoner repeats its entries.")
     invited: bool = key(False, "Node 0 invites the others, and uninvited peers don't count.")
-    ban_entries: int = number(0, "Node 0 bans a poisoner after this many entries.")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,7 +16,6 @@ from p2pnode.protocols.registry import is_user_code
 
 Values = dict[str, Any]  # Keyed by scenario key.
 OFF_S_MIN = 2.0  # The shortest absence of a node: longer than a graceful shutdown takes.
-SHAPES = ("halves", "lopsided", "one", "one_way", "bridge", "flapping")
 
 
 _PositiveInt = Annotated[int, msgspec.Meta(gt=0)]

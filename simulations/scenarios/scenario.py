@@ -197,7 +197,7 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
 
 def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
     """Yield each key that contradicts another, with a message that includes the remedy."""
-    has_churn = scenario.leave_per_minute or scenario.join_per_minute or scenario.replace_s
+    has_churn = scenario.leave_per_minute or scenario.join_per_minute
     if has_churn and scenario.topology != "overlay" and not scenario.repair:
         yield (
             "topology",

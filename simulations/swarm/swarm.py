@@ -13,14 +13,13 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-from p2pnode.protocols.api.events import BanPeer, Join, Pause, PauseReason
+from p2pnode.protocols.api.events import Join, Pause, PauseReason
 from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.records.presence import PresenceSettings
 from p2pnode.protocols.records.running_statistics import RunningStatisticsSettings
-from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.rounds.planned.status import ProgressStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
@@ -92,9 +91,7 @@ class SimulatedSwarm:
         self._members = InvitedMembers(self.keys, environment.limits) if scenario.invited else None
         attackers = range(scenario.honest_nodes, scenario.nodes)
         self.byzantine = frozenset(attackers)
-        self.excluded = self.byzantine.union(
-            scenario.poisoning if scenario.names or scenario.ban_entries else ()
-        )
+        self.excluded = self.byzantine.union(scenario.poisoning if scenario.names else ())
         self._collusion = (
             Collusion(Attack(scenario.attack), environment, attackers) if scenario.attack else None
         )
@@ -243,19 +240,6 @@ class SimulatedSwarm:
         """Return the further identities under which a poisoner publishes."""
         secrets = (self._world.secret("made up", index, n) for n in range(self._scenario.names))
         return [Identity(secret) for secret in secrets]
-
-    def ban_poisoners(self) -> None:
-        """Have the first node ban the poisoners that have published enough entries."""
-        core = self.nodes[0].core
-        mode = core.mode(LedgerMode)
-        assert mode is not None, "poisoners write into a ledger"
-        for peer in [self.keys[index].peer for index in self._scenario.poisoning]:
-            published = sum(mode.ledger.author_counts(peer).values())
-            if (
-                peer not in core.status(self._world.now).banned
-                and published >= self._scenario.ban_entries
-            ):
-                self.nodes[0].handle(BanPeer(peer, b"the next key"))
 
     # --- stop -------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Faults that only the fuzzer injects: unreliable links, pauses, torn writes and full disks.
+"""Faults that only the fuzzer injects, such as unreliable links, torn writes and full disks.
 
 Like the simulator's own faults, each kind has its own random generator and ends `heal_s` before the
 run. The design follows Jepsen's nemesis and TigerBeetle's VOPR. Clogging is FoundationDB's
@@ -13,15 +13,28 @@ from dataclasses import dataclass, fields, replace
 from functools import partial
 from random import Random
 
+from p2pnode.protocols.api.events import BanPeer
+from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.simulations.environment.rules import PASS, PacketFate, PacketKind, PacketRule
-from p2pnode.simulations.faults.schedule import MINUTE_S, schedule
-from p2pnode.simulations.scenarios.keys import Values, fraction, number
+from p2pnode.simulations.faults.nemesis import Nemesis
+from p2pnode.simulations.faults.schedule import (
+    MINUTE_S,
+    FaultKind,
+    ScheduledFault,
+    draw_departure,
+    partition_order,
+    schedule,
+)
+from p2pnode.simulations.scenarios.keys import Values, fraction, number, one_of
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation
+from tests.fuzzer.partitions import SHAPES, partition_of_shape
 
 SPIKE_S = 5.0  # Duration of a latency spike.
 BANDWIDTH_INTERVAL_S = 10.0
+BATTERY_CHECK_INTERVAL_S = 1.0
+BAN_CHECK_INTERVAL_S = 0.1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,6 +60,16 @@ class ChaosKeys:
     disk_full_per_minute: float = number(0.0, "How often each node's disk is full.")
     disk_full_s: float = number(10.0, "For how long, on average.")
     slow_ms: float = number(0.0, "Additional latency of their frames.")
+    replace_s: float = number(0.0, "Interval at which new nodes replace all but the bootstraps.")
+    battery_steps: int = number(0, "Local steps that one charge lasts.")
+    charge_s: float = number(60.0, "How long a node is off while it charges.", low=2)
+    flash_crowd: int = number(0, "Number of nodes that join at once.")
+    flash_s: float = number(0.0, "When they join.")
+    partition_shape: str = one_of(
+        SHAPES, "lopsided cuts off a tenth of the nodes. With bridge, one node reaches both halves."
+    )
+    flap_s: float = number(10.0, "Duration of each turn of a flapping partition.", low=0.01)
+    ban_entries: int = number(0, "Node 0 bans a poisoner after this many entries.")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,8 +88,97 @@ def build_with_chaos(values: Values) -> ChaosScenario:
     return ChaosScenario(**vars(scenario), **{key: values[key] for key in names & values.keys()})
 
 
+def schedule_with_chaos(scenario: ChaosScenario, randomness: Random) -> list[ScheduledFault]:
+    """Like `schedule`, but with replacements and a flash crowd."""
+    until = scenario.seconds - scenario.heal_s
+    faults = schedule(scenario, randomness)
+    faults += _replacements(scenario, randomness, until)
+    faults += [ScheduledFault(scenario.flash_s, FaultKind.JOIN)] * scenario.flash_crowd
+    return sorted((fault for fault in faults if fault.at < until), key=lambda fault: fault.at)
+
+
+def _replacements(
+    scenario: ChaosScenario, randomness: Random, until: float
+) -> list[ScheduledFault]:
+    """Every `replace_s`, stop the honest nodes except the bootstraps, and start as many others."""
+    if not scenario.replace_s:
+        return []
+    replaced = scenario.honest_nodes - len(scenario.bootstrap_nodes)
+    faults = []
+    for generation in range(1, math.ceil(until / scenario.replace_s)):
+        at = generation * scenario.replace_s
+        faults += [
+            ScheduledFault(at, draw_departure(scenario, randomness)) for _ in range(replaced)
+        ]
+        faults += [ScheduledFault(at, FaultKind.JOIN)] * replaced
+    return faults
+
+
+class ChaosNemesis(Nemesis):
+    """Adds partitions of other shapes, empty batteries, and bans."""
+
+    _scenario: ChaosScenario
+
+    def plan(self) -> None:
+        super().plan()
+        if self._scenario.battery_steps:
+            self._world.at(BATTERY_CHECK_INTERVAL_S, self._check_batteries)
+        if self._scenario.ban_entries:
+            self._swarm.excluded |= frozenset(self._scenario.poisoning)
+            self._world.at(0.0, self._ban_poisoners)
+
+    def _plan_split(self, end: float) -> None:
+        scenario = self._scenario
+        world = self._world
+        rule = partition_of_shape(
+            scenario.partition_shape, partition_order(world, self._swarm.identities)
+        )
+        turn_s = (
+            scenario.flap_s if scenario.partition_shape == "flapping" else scenario.partition_for_s
+        )
+
+        def start_turn() -> None:  # A flapping partition is active on every other turn.
+            if world.now < end:
+                world.at(min(world.now + turn_s, end), self._rules.add(rule))
+                world.after(2 * turn_s, start_turn)
+
+        world.at(scenario.partition_s, start_turn)
+
+    def _check_batteries(self) -> None:
+        """Shut down each node whose battery is empty, until it has been charged."""
+        now = self._world.now
+        scenario = self._scenario
+        if now >= self._until:
+            return
+        for index in self._honest:
+            if (
+                self._swarm.is_up(index)
+                and self._swarm.nodes[index].steps_done >= scenario.battery_steps
+            ):
+                self.injected_faults["empty batteries"] += 1
+                returns_at = min(
+                    now + scenario.charge_s, max(self._until, now + BATTERY_CHECK_INTERVAL_S * 2)
+                )
+                self._swarm.stop_node(index, returns_at, silent=False)
+        self._world.after(BATTERY_CHECK_INTERVAL_S, self._check_batteries)
+
+    def _ban_poisoners(self) -> None:
+        """Have the first node ban the poisoners that have published enough entries."""
+        creator = self._swarm.nodes[0]
+        mode = creator.core.mode(LedgerMode)
+        assert mode is not None, "poisoners write into a ledger"
+        for peer in [self._swarm.keys[index].peer for index in self._scenario.poisoning]:
+            published = sum(mode.ledger.author_counts(peer).values())
+            if (
+                peer not in creator.core.status(self._world.now).banned
+                and published >= self._scenario.ban_entries
+            ):
+                creator.handle(BanPeer(peer, b"the next key"))
+        self._world.after(BAN_CHECK_INTERVAL_S, self._ban_poisoners)
+
+
 class Chaos:
-    """Injects the faults of the `ChaosKeys` into a simulation."""
+    """Injects the remaining faults of the `ChaosKeys` into a simulation."""
 
     def __init__(self, simulation: Simulation, scenario: ChaosScenario) -> None:
         swarm = simulation.swarm
@@ -101,7 +213,8 @@ class Chaos:
     def _plan_link_breaks(self) -> None:
         scenario = self._scenario
         randomness = self._world.randomness("nemesis")
-        schedule(scenario, randomness)  # In `regressions.toml`, the breaks follow these draws.
+        # In `regressions.toml`, the breaks follow these draws.
+        schedule_with_chaos(scenario, randomness)
         count = int(scenario.link_breaks_per_minute * scenario.nodes * self._until / MINUTE_S)
         for _ in range(count):
             self._world.at(randomness.random() * self._until, self._break_link)

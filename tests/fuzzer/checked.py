@@ -22,13 +22,14 @@ from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.membership.peer_scores import PENALTY_GRAYLIST
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.simulations.faults.schedule import ScheduledFault
 from p2pnode.simulations.result import FinalLedgers, Result
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Progress, Simulation, Watcher
 from p2pnode.simulations.swarm.node import SimulatedNode
 from p2pnode.simulations.swarm.observer import Observer
 from p2pnode.simulations.training.distributed import ProcessPool
-from tests.fuzzer.chaos import Chaos, ChaosScenario
+from tests.fuzzer.chaos import Chaos, ChaosNemesis, ChaosScenario, schedule_with_chaos
 from tests.fuzzer.checks import CHECK_S, Checks
 from tests.fuzzer.ledger_checks import LedgerChecks, LedgerResult
 from tests.fuzzer.plan_checks import RECOVERY_S, PlanChecks
@@ -51,6 +52,8 @@ class CheckedSimulation(Simulation, Observer[SimulatedNode]):
     """
 
     def __init__(self, scenario: Scenario, pool: ProcessPool | None = None) -> None:
+        if isinstance(scenario, ChaosScenario):
+            self._nemesis_class = ChaosNemesis
         super().__init__(scenario, pool)
         environment = self.environment
         self.checks = Checks(
@@ -73,6 +76,11 @@ class CheckedSimulation(Simulation, Observer[SimulatedNode]):
         self.every(CHECK_S, self._sample)
         if isinstance(scenario, ChaosScenario):
             Chaos(self, scenario).plan()
+
+    def _draw_faults(self) -> list[ScheduledFault]:
+        if isinstance(self.scenario, ChaosScenario):
+            return schedule_with_chaos(self.scenario, self.world.randomness("nemesis"))
+        return super()._draw_faults()
 
     def _byzantine(self) -> frozenset[PeerId]:
         swarm = self.swarm

@@ -12,7 +12,8 @@ from collections.abc import Callable
 from random import Random
 
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.scenarios.keys import OFF_S_MIN, SHAPES, Values
+from p2pnode.simulations.scenarios.keys import OFF_S_MIN, Values
+from tests.fuzzer.partitions import SHAPES
 
 MODE_WEIGHTS = {"sparse": 0.6, "scalars": 0.2, "models": 0.2}
 

@@ -171,8 +171,8 @@ def test_only_sgp_takes_a_directed_graph() -> None:
 
 @pytest.mark.slow
 def test_curves_never_run_backward_with_churn() -> None:
-    keys = {"nodes": 4, "seconds": 16, "step_s": 0.2, "evaluate_s": 1, "replace_s": 10}
-    runs = p2pnode.simulate(**keys).runs["swarm"]
+    keys = {"nodes": 4, "seconds": 16, "step_s": 0.2, "evaluate_s": 1}
+    runs = p2pnode.simulate(join_per_minute=5, **keys).runs["swarm"]
     means = [point.steps for point in runs[0].series]
     assert means != sorted(means)
     assert mean_curve(runs, "steps") == sorted(mean_curve(runs, "steps"))

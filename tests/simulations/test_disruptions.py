@@ -14,7 +14,7 @@ import pytest
 from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
-from p2pnode.simulations.scenarios.loading import build
+from tests.fuzzer.chaos import build_with_chaos
 from tests.fuzzer.checked import CheckedSimulation
 from tests.fuzzer.ledger_checks import LedgerResult
 
@@ -41,7 +41,7 @@ SWARM: dict[str, Any] = {
 
 
 def start(**changes: Any) -> CheckedSimulation:
-    return CheckedSimulation(build(SWARM | changes))
+    return CheckedSimulation(build_with_chaos(SWARM | changes))
 
 
 def status(simulation: CheckedSimulation, index: int) -> LedgerStatus:

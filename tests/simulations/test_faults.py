@@ -22,7 +22,6 @@ from p2pnode.simulations.environment.rules import (
 )
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.faults.contacts import only_contacts, read_contacts
-from p2pnode.simulations.faults.partitions import bridged, one_way, partition_of_shape
 from p2pnode.simulations.faults.schedule import nights
 from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.scenarios.scenario import Scenario
@@ -31,6 +30,7 @@ from tests.fuzzer.chaos import (
     build_with_chaos,
 )
 from tests.fuzzer.checked import CheckedSimulation
+from tests.fuzzer.partitions import bridged, one_way, partition_of_shape
 from tests.support.errors import raises
 
 SMALL = {

@@ -44,6 +44,7 @@ from p2pnode.simulations.swarm.tampering import equivocation, garbage
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
 from p2pnode.simulations.training.networks import convolutional, shift_named
+from tests.fuzzer.chaos import build_with_chaos, schedule_with_chaos
 from tests.fuzzer.checked import CheckedSimulation
 from tests.support.errors import raises
 
@@ -143,7 +144,8 @@ def test_absent_nodes_return_together() -> None:
 
 
 def test_replacements_start_after_the_old_nodes_have_stopped() -> None:
-    faults = schedule(small(replace_s=25.0, crash_share=0.0), Random(1))
+    scenario = build_with_chaos(SMALL | {"replace_s": 25.0, "crash_share": 0.0})
+    faults = schedule_with_chaos(scenario, Random(1))
     generation = [FaultKind.LEAVE] * 3 + [FaultKind.JOIN] * 3
     assert [(fault.at, fault.kind) for fault in faults] == [
         (at, kind) for at in (25.0, 50.0) for kind in generation

@@ -13,8 +13,8 @@ import pytest
 from p2pnode.protocols.rounds.planned.status import Contribution, ProgressStatus
 from p2pnode.simulations.faults.plan import FaultPlan
 from p2pnode.simulations.result import Result
-from p2pnode.simulations.scenarios.loading import build
 from p2pnode.status.progress import contributions
+from tests.fuzzer.chaos import build_with_chaos
 from tests.fuzzer.checked import CheckedSimulation
 
 PLAN = 40
@@ -44,7 +44,7 @@ class Run:
     """A finished simulation."""
 
     def __init__(self, **changes: Any) -> None:
-        self.simulation = CheckedSimulation(build(SWARM | changes))
+        self.simulation = CheckedSimulation(build_with_chaos(SWARM | changes))
         self.result: Result = self.simulation.run()
         assert self.result.ok, self.result.failures
         assert not self.result.faults

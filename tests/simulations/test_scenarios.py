@@ -111,6 +111,7 @@ def test_overrides_and_seed_apply_to_a_file(tmp_path: Path) -> None:
         (["topology=overlap"], ErrorCode.UNKNOWN_NAME, "topology"),
         (["topology=ring", "leave_per_minute=0.1"], ErrorCode.CONFLICTING_SETTINGS, "topology"),
         (["latency_ms_min=80"], ErrorCode.CONFLICTING_SETTINGS, "latency_ms_min"),
+        (["battery_steps=10"], ErrorCode.UNKNOWN_NAME, "battery_steps"),
         (["mode=models", "garblers=1"], ErrorCode.CONFLICTING_SETTINGS, "mode"),
         (["bootstraps=50"], ErrorCode.CONFLICTING_SETTINGS, "bootstraps"),
         (["limits.shuffle=3"], ErrorCode.UNKNOWN_NAME, "limits.shuffle"),

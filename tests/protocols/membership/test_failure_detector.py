@@ -32,7 +32,7 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Ping, Pong
 from p2pnode.simulations.environment.rules import PASS, Packet, PacketFate, PacketKind
-from p2pnode.simulations.faults.partitions import partition_of_shape
+from tests.fuzzer.partitions import partition_of_shape
 from tests.support.core import Bench, identity
 from tests.support.overlay import Overlay
 

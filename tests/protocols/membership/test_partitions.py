@@ -20,7 +20,7 @@ from p2pnode.protocols.membership.dial_backoff import DialBackoff
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Contact, Ping
 from p2pnode.simulations.environment.rules import partition
-from p2pnode.simulations.faults.partitions import partition_of_shape
+from tests.fuzzer.partitions import partition_of_shape
 from tests.support.core import Bench, address, contact, identity
 from tests.support.overlay import Overlay
 

@@ -17,8 +17,8 @@ from p2pnode.simulations.environment.rules import (
     PacketRule,
     partition,
 )
-from p2pnode.simulations.environment.world import World
 
+SHAPES = ("halves", "lopsided", "one", "one_way", "bridge", "flapping")
 LOPSIDED_SHARE = 0.1
 
 
@@ -60,10 +60,3 @@ def partition_of_shape(shape: str, order: list[int]) -> PacketRule:
         case "bridge":
             return bridged(side, order[-1])
     return partition(side)
-
-
-def partition_order(world: World, identities: int) -> list[int]:
-    """Return all nodes in the random order by which this run's partition divides them."""
-    order = list(range(identities))
-    world.randomness("halves").shuffle(order)
-    return order
