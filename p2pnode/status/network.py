@@ -153,7 +153,6 @@ class NatStatus:
         mapping: Whether all relays observe the same external endpoint.
         relays: Circuit addresses at which this node holds a reservation.
         relay_nodes: Every known relay, with or without a reservation.
-        direct_upgrades: Relayed links that hole punching made direct.
         direct_upgrades_failed: Relayed links for which hole punching failed.
         hole_punch_failed: Peers that responded through a relay, but could not be dialed directly.
             The relay's time or data limit is too low for training, so there is no link.
@@ -168,7 +167,6 @@ class NatStatus:
     mapping: NatMapping = NatMapping.UNKNOWN
     relays: tuple[str, ...] = ()
     relay_nodes: tuple[RelayStatus, ...] = ()
-    direct_upgrades: int = 0
     direct_upgrades_failed: int = 0
     hole_punch_failed: tuple[str, ...] = ()
     public_network: PublicNetworkStatus | None = None

@@ -628,7 +628,6 @@ class Core:
             connecting_count=membership.connecting_count,
             known=membership.address_book.known,
             banned=tuple(self._roster.roster.banned),
-            health=membership.failure_detector.health,
             faults=dict(self._faults),
             digest=model.digest,
             age=model.age,

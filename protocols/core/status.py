@@ -99,7 +99,6 @@ class CoreStatus:
         known: Contacts to save for a restart.
         visitors: The members outside of this node's run that it knows to be online.
         greeting_count: Links on which the peer has yet to state its run, or to prove membership.
-        health: The failure detector's health score; 0 is healthy.
         faults: Number of protocol violations by peers, by reason.
         digest: The local model. See `ModelState` for this, `age`, `steps` and `sequence`.
         privacy: This node's privacy budget, or None if it has none.
@@ -120,7 +119,6 @@ class CoreStatus:
     banned: tuple[PeerId, ...]
     visitors: tuple[Visitor, ...]
     greeting_count: int
-    health: int
     faults: dict[str, int]
     digest: bytes
     age: int

@@ -355,7 +355,6 @@ class Libp2pTransport(Transport):
             return None
         return replace(
             self._nat.status,
-            direct_upgrades=self._hole_puncher.upgraded,
             direct_upgrades_failed=self._hole_puncher.failed,
             hole_punch_failed=self._circuits.unreachable_peers,
             public_network=None if self._public is None else self._public.status(),

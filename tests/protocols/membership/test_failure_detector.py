@@ -108,7 +108,7 @@ def test_suspended_time_does_not_count_as_silence() -> None:
     bench.wait(LAPTOP.ping_interval_s + 0.1)
     bench.tick(3600.0)
     assert len(bench.active) == 2, "the ping went unanswered only while this node was suspended"
-    health = bench.status.health
+    health = bench.core._membership.failure_detector.health
     assert health > 0
     bench.wait(1000.0)
     assert bench.active == set(), "the peers have now had time to answer"

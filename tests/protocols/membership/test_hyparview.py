@@ -249,13 +249,13 @@ def test_health_recovers_without_pings_on_busy_links() -> None:
     for _ in range(20):
         bench.tick(max(0.0, bench.core.deadline - bench.now) + 2 * LATE_TICK_S)
         bench.say(1, Pong(1))
-    slow = bench.status.health
+    slow = bench.core._membership.failure_detector.health
     assert slow > 3, "late timers indicate a slow node"
     for _ in range(800):
         bench.say(1, Pong(1), after=0.5)
         if bench.core.deadline <= bench.now:
             bench.tick()
-    assert bench.status.health == 0
+    assert bench.core._membership.failure_detector.health == 0
 
 
 def test_silent_peer_is_pinged_evicted_and_replaced() -> None:

@@ -79,14 +79,12 @@ class HolePuncher:
         reachable: Returns the addresses that any peer can dial, without /p2p/.
 
     Attributes:
-        upgraded: The number of links that became direct.
         failed: The number of failed attempts.
     """
 
     def __init__(
         self, engine: Engine, relay_client: RelayClient, reachable: Callable[[], list[str]]
     ) -> None:
-        self.upgraded = 0
         self.failed = 0
         self._engine = engine
         self._relay_client = relay_client
@@ -161,7 +159,6 @@ class HolePuncher:
         if raw is None:
             return False
         log.debug("hole punch to %s succeeded", peer)
-        self.upgraded += 1
         with suppress(*FAULTS):
             # Treat the connection as inbound. This returns when the connection ends.
             await self._engine.host.swarm.upgrade_inbound_raw_conn(raw, addresses[0])
@@ -178,10 +175,7 @@ class HolePuncher:
                 )
             except FAULTS:
                 continue
-            upgraded = not await self._engine.upgrade_link(link.peer, str(address), connection)
-            if upgraded:
-                self.upgraded += 1
-            return upgraded
+            return not await self._engine.upgrade_link(link.peer, str(address), connection)
         return False
 
     # Answering an attempt
@@ -214,9 +208,7 @@ class HolePuncher:
             upgraded = await self._punch(addresses, connection.muxed_conn.peer_id)
         finally:
             self._joined_attempts -= 1
-        if upgraded:
-            self.upgraded += 1
-        else:
+        if not upgraded:
             self.failed += 1
 
     async def _punch(self, addresses: list[Multiaddr], peer: ID) -> bool:
