@@ -27,7 +27,11 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.replication.events import HistoryReplaced
-from p2pnode.protocols.replication.messages import LedgerCheckpointOffer, LedgerCheckpointRequest
+from p2pnode.protocols.replication.messages import (
+    COUNT_MAX,
+    LedgerCheckpointOffer,
+    LedgerCheckpointRequest,
+)
 from p2pnode.protocols.replication.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.transfer.fetch import Requester
 from p2pnode.protocols.wire.entries import PrefixHash
@@ -210,7 +214,7 @@ class Adoption(Requester):
             remember(self._last_turn_at, state.link.peer, turn.now, SOURCES_MAX)
             self._next_request_at = turn.now + self._limits.checkpoint_wait_s
             missing = 0 if state.conflict is None else state.conflict.missing
-            turn.send(state.link.peer, LedgerCheckpointRequest(missing))
+            turn.send(state.link.peer, LedgerCheckpointRequest(min(missing, COUNT_MAX)))
 
     @property
     def deadline(self) -> float:

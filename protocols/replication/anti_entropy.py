@@ -57,6 +57,7 @@ from p2pnode.protocols.replication.peer_state import (
     HistoryConflict,
     PeerLedgerState,
 )
+from p2pnode.protocols.sparse.code import encode_interval
 from p2pnode.protocols.wire.entries import AuthorSummary
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits, remember
@@ -182,7 +183,7 @@ class AntiEntropy:
             state=state,
             graft=False,
             is_behind=self._is_behind,
-            interval_s=self._interval_s,
+            interval=encode_interval(self._interval_s),
         )
         return self._summary
 

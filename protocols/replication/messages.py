@@ -1,8 +1,11 @@
-"""Messages of the ledger modes, and their binary encoding.
+"""Messages of the ledger modes.
 
-All fields have a fixed size and are big-endian: an entry can be a single byte, so msgpack's type
-markers would cost too much. A signed batch carries its log's full id, including the author's key,
-so that it can be verified at once. All other messages refer to logs by a 20-byte *tag*.
+A signed batch carries its log's full id, including the author's key, so that it can be verified at
+once. All other messages refer to logs by a 20-byte *tag*.
+
+Two messages have a binary encoding, with big-endian fields of fixed size. In `SignedBatches`, an
+entry can be a single byte, so msgpack's type markers would cost too much. A `VersionVector` has so
+many rows that nested msgpack arrays of that length would exceed the decoder's memory bound.
 
 Decoding raises only `RemoteError`, and checks each length against the data before it allocates.
 """
@@ -13,16 +16,16 @@ import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, Self
+from typing import Annotated, NamedTuple, Self
 
-from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX, decode_interval, encode_interval
+from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX
 from p2pnode.protocols.wire.codec import HEADER_BYTES
 from p2pnode.protocols.wire.entries import (
     PATH_HASH_BYTES,
     AuthorSummary,
     SignedBatch,
 )
-from p2pnode.protocols.wire.fields import UINT_MAX, malformed
+from p2pnode.protocols.wire.fields import UINT_MAX, Cap, exactly, malformed
 from p2pnode.protocols.wire.identity import LOG_ID_BYTES, SIGNATURE_BYTES, LogId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Buffer, Digest
@@ -38,25 +41,24 @@ BATCH_OVERHEAD_BYTES = LOG_ID_BYTES + 6 + 2 + 2 + 1 + SIGNATURE_BYTES
 FRAME_OVERHEAD_BYTES = 40  # Approximate cost of Noise, yamux, TCP and IP.
 BATCHES_HEADER_BYTES = HEADER_BYTES + 1  # Version, type and `BatchesKind`.
 
-_SUMMARY = struct.Struct(">16sQ16s16sBB")
 _ROW = struct.Struct(f">{TAG_BYTES}s6s6s16s")
-_WANT = struct.Struct(f">{TAG_BYTES}s6s6s")
 _BATCH = struct.Struct(f">{LOG_ID_BYTES}s6sHHB")
-_TAG = struct.Struct(f"{TAG_BYTES}s")
 _TOTALS = struct.Struct(">IQ16s")
-_REQUEST = struct.Struct(">Q")
-_OFFER = struct.Struct(">32sQ")
 _HAS_TOTALS = 8  # A flag beside the `VectorKind`.
 
 ROW_BYTES = _ROW.size
-SUMMARY_BYTES = HEADER_BYTES + _SUMMARY.size + FRAME_OVERHEAD_BYTES
+SUMMARY_BYTES = HEADER_BYTES + 61 + FRAME_OVERHEAD_BYTES  # With up to 65,535 entries.
 # Authors per request. The others are requested from other peers meanwhile. Not tuned.
 ASK_ITEMS_MAX = 64
+
+Tag = Annotated[bytes, exactly(TAG_BYTES)]
+Count = Annotated[int, Cap(COUNT_MAX)]
+ShortDigest = Annotated[bytes, exactly(16)]
 
 
 @message(16)
 class LedgerSummary(Message):
-    """A constant-size summary of a ledger. All digests have 16 bytes.
+    """A constant-size summary of a ledger.
 
     Attributes:
         ledger: Digest of the ledger.
@@ -65,43 +67,17 @@ class LedgerSummary(Message):
         state: That hash of the sum, or zeros.
         graft: Asks the receiver to push the batches of all authors again.
         is_behind: True if the sender has lacked more than a round of updates for a while.
-        interval_s: The time that its rate limits and data cap need for a round; see `delivery`.
+        interval: The time that its rate limits and data cap need for a round, as a result of
+            `encode_interval`; see `delivery`.
     """
 
-    ledger: bytes
-    entries: int
-    fingerprinted: bytes
-    state: bytes
+    ledger: ShortDigest
+    entries: Annotated[int, Cap((1 << 64) - 1)]  # The sum over all logs may exceed `UINT_MAX`.
+    fingerprinted: ShortDigest
+    state: ShortDigest
     graft: bool
     is_behind: bool = False
-    interval_s: float = 0.0
-
-    def pack(self) -> Iterable[Buffer]:
-        yield _SUMMARY.pack(
-            self.ledger,
-            self.entries,
-            self.fingerprinted,
-            self.state,
-            self.graft | self.is_behind << 1,
-            encode_interval(self.interval_s),
-        )
-
-    @classmethod
-    def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        _check_size(data, _SUMMARY.size, "ledger summary")
-        ledger, entries, fingerprinted, state, flags, interval = _SUMMARY.unpack(data)
-        is_behind, graft = divmod(flags, 2)
-        if is_behind > 1:
-            raise malformed("ledger summary with an unknown flag")
-        return cls(
-            ledger,
-            entries,
-            fingerprinted,
-            state,
-            bool(graft),
-            bool(is_behind),
-            decode_interval(interval),
-        )
+    interval: Annotated[int, Cap(0xFF)] = 0
 
 
 class VectorKind(IntEnum):
@@ -159,8 +135,10 @@ class VersionVector(Message):
                 raise malformed("version vector with impossible totals")
             totals = VectorTotals(*_TOTALS.unpack_from(data))
             data = data[_TOTALS.size :]
+        if len(data) % ROW_BYTES or len(data) > ROWS_MAX * ROW_BYTES:
+            raise malformed(f"version vector of {len(data)} bytes")
         rows: list[AuthorSummary] = []
-        for tag, base, count, head in _unpack_items(data, _ROW, ROWS_MAX, "version vector"):
+        for tag, base, count, head in _ROW.iter_unpack(data):
             row = AuthorSummary(tag, int.from_bytes(base), int.from_bytes(count), head)
             if row.base > row.count:
                 raise malformed("version vector with a base above its count")
@@ -170,23 +148,19 @@ class VersionVector(Message):
         return cls(tuple(rows), VectorKind(kind), totals)
 
 
+class WantedRange(NamedTuple):
+    """The positions of a log from `first` to before `end`. `COUNT_MAX` means no end."""
+
+    tag: Tag
+    first: Count
+    end: Count
+
+
 @message(18)
 class BatchRequest(Message):
-    """Requests ranges of log positions, each as (tag, first, end). `COUNT_MAX` means no end."""
+    """Requests ranges of log positions."""
 
-    wants: tuple[tuple[bytes, int, int], ...]
-
-    def pack(self) -> Iterable[Buffer]:
-        return (
-            _WANT.pack(tag, first.to_bytes(6), last.to_bytes(6)) for tag, first, last in self.wants
-        )
-
-    @classmethod
-    def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        items = _unpack_items(data, _WANT, ASK_ITEMS_MAX, "batch request", minimum=1)
-        return cls(
-            tuple((tag, int.from_bytes(first), int.from_bytes(last)) for tag, first, last in items)
-        )
+    wants: Annotated[tuple[WantedRange, ...], Cap(ASK_ITEMS_MAX, minimum=1)]
 
 
 class BatchesKind(IntEnum):
@@ -231,31 +205,14 @@ class SignedBatches(Message):
 class Prune(Message):
     """Asks a peer to stop pushing these logs, because another peer delivers them sooner."""
 
-    tags: tuple[bytes, ...]
-
-    def pack(self) -> Iterable[Buffer]:
-        return self.tags
-
-    @classmethod
-    def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        return cls(
-            tuple(tag for (tag,) in _unpack_items(data, _TAG, ASK_ITEMS_MAX, "prune", minimum=1))
-        )
+    tags: Annotated[tuple[Tag, ...], Cap(ASK_ITEMS_MAX, minimum=1)]
 
 
 @message(23)
 class LedgerCheckpointRequest(Message):
     """Asks for a checkpoint. The number of `missing` entries tells how recent it must be."""
 
-    missing: int
-
-    def pack(self) -> Iterable[Buffer]:
-        yield _REQUEST.pack(min(self.missing, COUNT_MAX))
-
-    @classmethod
-    def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        _check_size(data, _REQUEST.size, "checkpoint request")
-        return cls(*_REQUEST.unpack(data))
+    missing: Count
 
 
 @message(24)
@@ -263,18 +220,7 @@ class LedgerCheckpointOffer(Message):
     """Offers a checkpoint, as a blob of `size` bytes."""
 
     digest: Digest
-    size: int
-
-    def pack(self) -> Iterable[Buffer]:
-        yield _OFFER.pack(self.digest, self.size)
-
-    @classmethod
-    def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        _check_size(data, _OFFER.size, "offer of a checkpoint")
-        digest, size = _OFFER.unpack(data)
-        if not 1 <= size <= UINT_MAX:
-            raise malformed("offer of an impossible checkpoint")
-        return cls(Digest(digest), size)
+    size: Annotated[int, Cap(UINT_MAX, minimum=1)]
 
 
 LedgerMessage = (
@@ -350,20 +296,6 @@ def _unpack_batch(data: memoryview, offset: int, limits: Limits) -> tuple[Signed
     signature = bytes(data[start + size : path_start])
     path = bytes(data[path_start:end])
     return SignedBatch(LogId(author), first, count, payload, signature, path), end
-
-
-def _check_size(data: memoryview, size: int, name: str) -> None:
-    if len(data) != size:
-        raise malformed(f"{name} of {len(data)} bytes instead of {size}")
-
-
-def _unpack_items(
-    data: memoryview, item: struct.Struct, maximum: int, name: str, minimum: int = 0
-) -> Iterator[tuple[Any, ...]]:
-    count, rest = divmod(len(data), item.size)
-    if rest or not minimum <= count <= maximum:
-        raise malformed(f"{name} of {len(data)} bytes")
-    return item.iter_unpack(data)
 
 
 def _unpack_flags(data: memoryview, maximum: int, name: str) -> int:

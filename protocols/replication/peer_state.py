@@ -15,6 +15,7 @@ from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.replication.congestion import CongestionWindow
 from p2pnode.protocols.replication.messages import LedgerSummary
+from p2pnode.protocols.sparse.code import decode_interval
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import Ping
@@ -144,7 +145,8 @@ class PeerLedgerState:
 
     @property
     def interval_s(self) -> float:
-        return 0.0 if self.received_summary is None else self.received_summary.interval_s
+        summary = self.received_summary
+        return 0.0 if summary is None else decode_interval(summary.interval)
 
     @property
     def has_more(self) -> bool:

@@ -29,6 +29,7 @@ from p2pnode.protocols.replication.messages import (
     BatchRequest,
     SignedBatches,
     VectorKind,
+    WantedRange,
     batch_bytes,
     split_into_frames,
     split_vector,
@@ -100,11 +101,11 @@ class RangeRepair:
         ranges = tuple(self._wanted_range(tag, count) for tag, count in wanted.items())
         turn.send(state.link.peer, BatchRequest(ranges))
 
-    def _wanted_range(self, tag: bytes, local_count: int) -> tuple[bytes, int, int]:
+    def _wanted_range(self, tag: bytes, local_count: int) -> WantedRange:
         """Return the range to request. It ends where batches that arrived early begin."""
         log = self._ledger.resolve(tag)
         end = None if log is None else self._ledger.next_early_position(log)
-        return tag, local_count, COUNT_MAX if end is None else end
+        return WantedRange(tag, local_count, COUNT_MAX if end is None else end)
 
     def _timeout_s(self, state: PeerLedgerState) -> float:
         """Return how long to wait for the next frame of an answer, with exponential backoff."""

@@ -16,8 +16,6 @@ import msgpack
 import p2pnode.protocols.modes  # noqa: F401  every mode declares its messages
 from p2pnode.protocols.replication.messages import (
     BatchRequest,
-    LedgerCheckpointOffer,
-    LedgerCheckpointRequest,
     SignedBatches,
     VersionVector,
 )
@@ -58,10 +56,10 @@ KEY = bytes(32)
 SWARM = bytes(16)
 CONTACT = [KEY, ["/ip4/1.2.3.4/tcp/1"]]
 RECORD = [b"body", bytes(SIGNATURE_BYTES), 7]
+WANT = [bytes(20), 0, 0]
 BODY = msgpack.packb([KEY, 1, 2, 3, KEY, 4])
 # as in p2pnode.protocols.replication.messages
 RUN = struct.Struct(">40sHIHHB")
-OFFER = struct.Struct(">32sQ")
 # In the golden frame of three batches. Truncating at a batch boundary gives a valid message.
 _RUN_ENDS = (3 + 115 + 1, 3 + 2 * 115 + 1 + 2 + 32)
 
@@ -343,8 +341,6 @@ def _records() -> Iterator[tuple[str, bytes]]:
 def _scalars() -> Iterator[tuple[str, bytes]]:
     whole_after = {
         "vector": (3, 48),
-        "ask 255": (2, 32),
-        "prune": (2, 20),
         "vector, last part": (3 + 28, 48),
     }  # Truncating at an item boundary gives a valid message.
     for name in (
@@ -360,16 +356,10 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
         whole = encode(frames()[name])
         start, item = whole_after.get(name, (len(whole), 1))
         for length in range(2, len(whole)):
-            means_something = (
-                length >= start
-                and (length - start) % item == 0
-                and (name, length) not in (("ask 255", 2), ("prune", 2))
-            )
+            means_something = length >= start and (length - start) % item == 0
             if not means_something and (name != "runs" or length not in _RUN_ENDS):
                 yield f"{name} truncated to {length}", whole[:length]
         yield f"{name} with trailing byte", whole + b"\x00"
-    yield "question for a checkpoint with a byte", frame(LedgerCheckpointRequest.TYPE, b"\x00")
-    yield "standing with flag 4", encode(frames()["standing"])[:-2] + b"\x04\x00"
     for kind, flags in (
         (VersionVector, 5),
         (VersionVector, 7),
@@ -384,7 +374,7 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
         "vector with a base above its count",
         frame(VersionVector.TYPE, bytes(26) + b"\x01" + bytes(22)),
     )
-    yield "question for 65 authors", frame(BatchRequest.TYPE, bytes(65 * 32))
+    yield "question for 65 authors", packed(BatchRequest, [[WANT] * 65])
     yield from _wrong_runs()
     for flags in (8, 9, 13):
         yield (
@@ -392,11 +382,6 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
             frame(VersionVector.TYPE, bytes((flags,)) + bytes(28)),
         )
     yield "vector with a repeated row", frame(VersionVector.TYPE, bytes(1 + 2 * 48))
-    for size in (0, UINT_MAX + 1, (1 << 64) - 1):
-        yield (
-            f"checkpoint of {size} bytes",
-            frame(LedgerCheckpointOffer.TYPE, OFFER.pack(KEY, size)),
-        )
 
 
 def _wrong_runs() -> Iterator[tuple[str, bytes]]:
@@ -472,7 +457,9 @@ def heaviest() -> dict[str, bytes]:
     found["runs of one entry"] = frame(
         SignedBatches.TYPE, b"\x00" + (RUN.pack(KEY, 0, 0, 1, 1, 0) + bytes(65)) * 114
     )
-    found["question for the most authors"] = frame(BatchRequest.TYPE, bytes(64 * 32))
+    found["question for the most authors"] = packed(BatchRequest, [[WANT] * 64])
+    nested = b"\xdc\x00\x40" * 860 + (b"\x91" * 160 + b"\xc0") * 63
+    found["chains in arrays of 64"] = frame(BatchRequest.TYPE, nested[:room])
     return found
 
 

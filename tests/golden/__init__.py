@@ -41,6 +41,7 @@ from p2pnode.protocols.replication.messages import (
     VectorKind,
     VectorTotals,
     VersionVector,
+    WantedRange,
 )
 from p2pnode.protocols.rounds.planned.mean import pack_values
 from p2pnode.protocols.rounds.planned.progress import (
@@ -50,6 +51,7 @@ from p2pnode.protocols.rounds.planned.progress import (
     Release,
     Result,
 )
+from p2pnode.protocols.sparse.code import encode_interval
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX
@@ -360,7 +362,7 @@ def _scalars() -> dict[str, Message]:
     named: dict[str, Message] = {
         "standing": LedgerSummary(half, 7, half[::-1], half[8:] + half[:8], graft=True),
         "standing behind": LedgerSummary(
-            half, 7, half, half, graft=False, is_behind=True, interval_s=2.56
+            half, 7, half, half, graft=False, is_behind=True, interval=encode_interval(2.56)
         ),
         "standing at the end": LedgerSummary(bytes(16), last, bytes(16), bytes(16), graft=False),
         "vector": VersionVector(rows, VectorKind.UPDATE),
@@ -393,7 +395,7 @@ def _scalars() -> dict[str, Message]:
         "runs, full": SignedBatches(runs[1:], BatchesKind.FULL),
     }
     for value in (0, 1, 255, 256, (1 << 32) - 1, 1 << 32, last):
-        named[f"ask {value}"] = BatchRequest(tuple((tag, value, last) for tag in tags))
+        named[f"ask {value}"] = BatchRequest(tuple(WantedRange(tag, value, last) for tag in tags))
     return named
 
 

@@ -91,7 +91,7 @@ class Attackers:
         draw = self.draw
         match draw.randrange(10):
             case 0:
-                some = [draw.randbytes(20) for _ in range(3)]
+                some = [draw.randbytes(16) for _ in range(3)]
                 return LedgerSummary(some[0], self.number(), some[1], some[2], draw.random() < 0.3)
             case 1 | 5:
                 rows = []

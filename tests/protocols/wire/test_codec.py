@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.replication import messages as ledger
-from p2pnode.protocols.replication.messages import ASK_ITEMS_MAX, COUNT_MAX
+from p2pnode.protocols.replication.messages import COUNT_MAX
 from p2pnode.protocols.wire import messages as m
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
@@ -267,24 +267,14 @@ BINARY: dict[type[m.Message], st.SearchStrategy[m.Message]] = {
     m.Chunk: st.builds(
         m.Chunk, digests, st.integers(0, m.INDEX_MAX), proofs, st.binary(max_size=200)
     ),
-    ledger.LedgerSummary: st.builds(ledger.LedgerSummary, half, counts, half, half, st.booleans()),
     ledger.VersionVector: st.one_of(
         st.builds(ledger.VersionVector, vector_rows, st.sampled_from(ledger.VectorKind), st.none()),
         st.builds(ledger.VersionVector, vector_rows, complete_kinds, totals),
-    ),
-    ledger.BatchRequest: st.builds(
-        ledger.BatchRequest,
-        st.lists(st.tuples(tags, counts, counts), min_size=1, max_size=ASK_ITEMS_MAX).map(tuple),
     ),
     ledger.SignedBatches: st.builds(
         ledger.SignedBatches,
         st.lists(batches, min_size=1, max_size=20).map(tuple),
         st.sampled_from(ledger.BatchesKind),
-    ),
-    ledger.Prune: st.builds(ledger.Prune, st.lists(tags, min_size=1, max_size=64).map(tuple)),
-    ledger.LedgerCheckpointRequest: st.builds(ledger.LedgerCheckpointRequest, counts),
-    ledger.LedgerCheckpointOffer: st.builds(
-        ledger.LedgerCheckpointOffer, digests, st.integers(1, UINT_MAX)
     ),
 }
 anything = st.one_of(
