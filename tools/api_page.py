@@ -92,7 +92,7 @@ SECTIONS = {
         Entry("Config", members=()),
         Entry("SampleBuffer", is_constructed=True),
         Entry("Weights"),
-        Entry("AccessAdmin", members=("invite", "allow", "ban")),
+        Entry("AccessAdmin", members=("invite", "ban")),
         Entry("NodeReport"),
     ],
     "Status": [

@@ -1,7 +1,7 @@
 """The commands `status`, `peers`, `invite`, `pause`, `resume`, `proceed`, `finish` and `stop`.
 
 They use the daemon's control socket, whose permissions decide who may run them. If no daemon runs,
-`invite`, `peers allow` and `peers ban` change the data directory instead, and the other members
+`invite` and `peers ban` change the data directory instead, and the other members
 learn of the change after the next start.
 """
 
@@ -48,7 +48,7 @@ _DURATION = re.compile(r"(\d+(?:\.\d+)?) ?(s|min|m|h|d|w)")
 group = typer.Typer(
     invoke_without_command=True,
     rich_markup_mode=None,
-    help="List, allow or ban peers.",
+    help="List or ban peers.",
 )
 
 
@@ -125,7 +125,7 @@ def _watch(screen: Screen, directory: Path, *, swarm: bool, verbose: bool) -> No
 def peers(
     ctx: typer.Context, data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False
 ) -> None:
-    """List, allow or ban peers."""
+    """List or ban peers."""
     if ctx.invoked_subcommand is not None:  # These flags also apply to the subcommand.
         ctx.default_map = {ctx.invoked_subcommand: ctx.params}
         return
@@ -147,24 +147,6 @@ def _describe_member(member: Document) -> str:
         return f"{member['name']}  {member['peer_id']}  created the swarm"
     joined = datetime.fromtimestamp(member["at"]).astimezone().strftime("%Y-%m-%d %H:%M")
     return f"{member['name']}  {member['peer_id']}  joined {joined}"
-
-
-@group.command()
-def allow(
-    peer: PeerText,
-    data_dir: DataDir = None,
-    config: ConfigFile = None,
-    as_json: AsJson = False,
-) -> None:
-    """Admit a peer by its id, without an invitation. Only the swarm's creator can do this.
-
-    Prints a string that the peer passes to `p2pnode run --join`. The string is not secret, because
-    only that peer id is admitted.
-    """
-    document = request({"do": "allow", "peer": peer}, data_dir, config)
-    peer = document["allowed"]
-    message = f"{peer} can join by passing this string to `p2pnode run --join`; it is not secret"
-    Screen(as_json).answer(document, document["join"], message)
 
 
 @group.command()

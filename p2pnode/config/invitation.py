@@ -6,17 +6,16 @@ secrets, and `errors.redact` removes invitations from text that others may see.
 The string is `p2pnode1`, followed by these fields in base58 (sizes in bytes):
 
 * version (1), flags (1), swarm mode (2), expiry in Unix seconds (4), swarm id (8);
-* if flag 1 is set: the seed of the invitation's key (16), secret (16), uses (2), epoch (2) and
-  the creator's signature (64);
+* the seed of the invitation's key (16), secret (16), uses (2), epoch (2) and the creator's
+  signature (64);
 * if flag 4 is set, because another member has passed the invitation on: the creator's id (32);
 * the swarm's name, the inviter's peer id (32), and a list of the inviter's binary multiaddrs;
 * a list of relays, each a binary multiaddr with its peer id;
 * the number of other members (1), and for each its peer id (32) and a list of multiaddrs;
 * a truncated SHA-256 checksum (4).
 
-Flag 2 means that one of the inviter's addresses is in an overlay VPN. The name, each list and each
-multiaddr have a one-byte length prefix. `p2pnode peers allow` prints an invitation without a
-secret: it only supplies addresses, and the node is admitted by its peer id.
+Flag 1 is always set. Flag 2 means that one of the inviter's addresses is in an overlay VPN. The
+name, each list and each multiaddr have a one-byte length prefix.
 
 Mail, chat programs, PDFs and terminals wrap and quote the string, but they drop no characters.
 `find_invitations` therefore joins the letters and digits after the prefix, and finds the end by the
@@ -48,7 +47,7 @@ from p2pnode.protocols.wire.messages import Contact
 
 PREFIX = "p2pnode1"
 VERSION = 1
-# Length after the prefix. The shortest invitation has no secret, no address and a one-letter name.
+# Length after the prefix. The minimum leaves room for shorter invitations of other versions.
 CHARACTERS_MIN = 73
 CHARACTERS_MAX = 512  # Decoding base58 is quadratic.
 NAME_BYTES_MAX = 64
@@ -103,10 +102,10 @@ class Invitation:
     peer: PeerId
     addresses: tuple[str, ...]
     expires: int
-    seed: bytes = field(default=b"", repr=False)
-    secret: bytes = field(default=b"", repr=False)
-    uses: int = 0
-    signature: bytes = field(default=b"", repr=False)
+    seed: bytes = field(repr=False)
+    secret: bytes = field(repr=False)
+    uses: int
+    signature: bytes = field(repr=False)
     epoch: int = 0
     creator: PeerId | None = None
     swarm_mode: str = MODELS_MODE
@@ -157,20 +156,19 @@ def encode(invitation: Invitation) -> str:
             code=ErrorCode.INVALID_VALUE,
             subject="swarm",
         )
-    flags = _HAS_SECRET if invitation.secret else 0
+    flags = _HAS_SECRET
     flags |= _HAS_VPN_ADDRESS if invitation.has_vpn_address else 0
     flags |= _IS_PASSED_ON if invitation.creator else 0
     head = _HEAD.pack(
         VERSION, flags, encode_mode(invitation.swarm_mode), invitation.expires, invitation.swarm_id
     )
-    if invitation.secret:
-        head += _SECRET_PART.pack(
-            invitation.seed,
-            invitation.secret,
-            invitation.uses,
-            invitation.epoch,
-            invitation.signature,
-        )
+    head += _SECRET_PART.pack(
+        invitation.seed,
+        invitation.secret,
+        invitation.uses,
+        invitation.epoch,
+        invitation.signature,
+    )
     head += invitation.creator or b""
     head += bytes([len(name)]) + name + invitation.peer
     room = BINARY_BYTES_MAX - len(head) - CHECKSUM_BYTES
@@ -352,13 +350,9 @@ def _parse_body(body: bytes) -> Invitation:
         return tuple(unpacked(take_prefixed()) for _ in range(take_count(count_max)))
 
     _, flags, swarm_mode, expires, swarm_id = _HEAD.unpack(take(_HEAD.size))
-    seed = b""
-    secret = b""
-    uses = 0
-    epoch = 0
-    signature = b""
-    if flags & _HAS_SECRET:
-        seed, secret, uses, epoch, signature = _SECRET_PART.unpack(take(_SECRET_PART.size))
+    if not flags & _HAS_SECRET:
+        raise ValueError("no secret")
+    seed, secret, uses, epoch, signature = _SECRET_PART.unpack(take(_SECRET_PART.size))
     creator = PeerId(take(KEY_BYTES)) if flags & _IS_PASSED_ON else None
     swarm = take_prefixed().decode()
     peer = PeerId(take(KEY_BYTES))
@@ -400,7 +394,7 @@ def _checksum(body: bytes) -> bytes:
 
 def check_time(invitation: Invitation, now: float) -> None:
     """Raise `ConfigError` if the invitation has expired at Unix time `now`, allowing for skew."""
-    if invitation.secret and now > invitation.expires + SKEW_S_MAX:
+    if now > invitation.expires + SKEW_S_MAX:
         raise ConfigError(
             f"the invitation expired on {date(invitation.expires)}, and this machine's clock "
             f"shows {date(now)}; ask the swarm's creator for a new one (`p2pnode invite`), or "

@@ -602,7 +602,7 @@ class Node:
 
     @property
     def admission(self) -> AccessAdmin:
-        """Invites, allows and bans members.
+        """Invites and bans members.
 
         Raises:
             NotRunning: The node is not running.

@@ -58,7 +58,6 @@ async def handle_request(
             return {
                 "peers": to_json(status.peer_list),
                 "roster": node.roster,
-                "allowed": to_json(status.allowed),
                 "banned": to_json(status.banned),
             }
         case {"do": "stop"}:
@@ -74,7 +73,7 @@ async def handle_request(
                 "saves": node.saves_at_end,
                 "within_s": node.stop_s_max,
             }
-        case {"do": "invite" | "allow" | "ban"} if _is_choosing_run(node):
+        case {"do": "invite" | "ban"} if _is_choosing_run(node):
             return node.admission.do(request)
         case {"do": "proceed"} if _is_choosing_run(node):
             raise ConfigError(
@@ -99,7 +98,7 @@ async def handle_request(
             return {"without": node.proceed()}
         case {"do": "finish"}:
             return {"finished": node.finish()}
-        case {"do": "invite" | "allow" | "ban"}:
+        case {"do": "invite" | "ban"}:
             return node.admission.do(request)
         case {"do": "export" | "join" as action}:
             raise ConfigError(
@@ -108,8 +107,7 @@ async def handle_request(
                 subject=_REQUIRED_FIELDS[action],
             )
     actions = (
-        "status, peers, stop, export, checkpoint, join, pause, resume, proceed, finish, invite, "
-        "allow, ban"
+        "status, peers, stop, export, checkpoint, join, pause, resume, proceed, finish, invite, ban"
     )
     raise ConfigError(
         f"unknown request '{str(request['do'])[:40]}'; expected one of {actions}",

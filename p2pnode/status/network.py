@@ -12,7 +12,7 @@ class AccessState(StrEnum):
     OPEN = "open"  # The swarm admits any node.
     INVITED = "invited"  # A member of an invitation-only swarm.
     JOINING = "joining"  # It has an invitation, but no member has admitted it yet.
-    WAITING = "waiting"  # It needs an invitation.
+    WAITING = "waiting"  # It has lost the swarm's keys, and needs an invitation.
     BANNED = "banned"  # It has no active peer, and a member reports that it is banned.
 
     @property

@@ -368,7 +368,6 @@ class NodeStatus(NodeReport):
     # Membership
     access: AccessState | None = None  # Whether this node is a member.
     joining: JoinStatus | None = None  # None once a member has admitted this node.
-    allowed: tuple[str, ...] = ()  # Ids of the peers that may join without an invitation.
     banned: tuple[str, ...] = ()  # The ids of the peers that are banned from the swarm.
     members: tuple[MemberStatus, ...] = ()  # This node first.
     visitors: tuple[VisitorStatus, ...] = ()  # Members that were just seen outside of this run.

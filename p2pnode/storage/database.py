@@ -42,7 +42,6 @@ _STATE_TABLES: Mapping[str, str] = {
         "signature BLOB PRIMARY KEY, kind INTEGER NOT NULL CHECK (kind IN (1, 2, 3)), body BLOB "
         "NOT NULL"
     ),
-    "allowed": f"{_PEER}, seen REAL NOT NULL",
 }
 _LEDGER_TABLES: Mapping[str, str] = {
     # The version vector is one value: with half of it, a ledger would apply entries twice.
@@ -59,7 +58,7 @@ _LEDGER_TABLES: Mapping[str, str] = {
 }
 TABLES = {STATE_FILE: _STATE_TABLES, LEDGER_FILE: _LEDGER_TABLES}
 # Peers can't resend all of these.
-SALVAGED_TABLES = ("records", "allowed", "notes")
+SALVAGED_TABLES = ("records", "notes")
 # Errors caused by the disk or by another process. They don't mean that the file is damaged.
 _TRANSIENT_ERRORS = {
     sqlite3.SQLITE_BUSY,

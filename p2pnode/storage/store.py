@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Protocol
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.errors import ConfigError, ErrorCode
@@ -32,20 +31,6 @@ from p2pnode.storage.ledger_store import (
     LedgerStore,
 )
 from p2pnode.storage.lock import Lock
-
-
-class AccessChangeLike(Protocol):
-    """A change of who may join the swarm. At most one attribute is not None."""
-
-    @property
-    def allowed(self) -> PeerId | None: ...
-
-    @property
-    def disallowed(self) -> PeerId | None: ...
-
-    @property
-    def record(self) -> StoreRecord | None: ...
-
 
 log = logging.getLogger(__name__)
 
@@ -144,25 +129,11 @@ class Store:
             for signature, kind, body in rows(self._db, "records")
         ]
 
-    def allowed(self) -> frozenset[PeerId]:
-        """Return the peers that the user has admitted by peer id."""
-        return frozenset(peer for peer, _ in rows(self._db, "allowed"))
-
-    def keep(self, change: AccessChangeLike) -> None:
-        """Save an access change. Keys are stored elsewhere."""
+    def keep(self, stored: StoreRecord) -> None:
+        """Save a signed membership record."""
+        record = stored.record
         with self._db:
-            if change.allowed is not None:
-                insert(self._db, "allowed", change.allowed, time.time())
-            if change.disallowed is not None:
-                self._db.execute("DELETE FROM allowed WHERE peer = ?", (change.disallowed,))
-            if (stored := change.record) is not None:
-                insert(
-                    self._db,
-                    "records",
-                    stored.record.signature,
-                    int(stored.kind),
-                    stored.record.body,
-                )
+            insert(self._db, "records", record.signature, int(stored.kind), record.body)
 
     def prune_records(self, kept: Callable[[], frozenset[bytes]]) -> None:
         """If there are more than `RECORDS_MAX` records, keep only the signatures from `kept`."""

@@ -17,7 +17,6 @@ from typing import Any
 from p2pnode.errors import ConfigError
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.joining import load_roster
-from p2pnode.network.access.policy import AccessChange
 from p2pnode.protocols.api.effects import StoreRecord, TrimLedger
 from p2pnode.protocols.api.saved_state import SavedState, encode_saved_state
 from p2pnode.protocols.wire.entries import PrefixHash, SignedBatch
@@ -74,14 +73,12 @@ def log_runs(ledger: LedgerStore, batches: tuple[SignedBatch, ...], ack: Ack) ->
         ack("run", run)
 
 
-def record_of(kind: RecordKind, record: SignedRecord) -> AccessChange:
+def record_of(kind: RecordKind, record: SignedRecord) -> StoreRecord:
     """Return the record that the core stores for an admission or a ban."""
-    return AccessChange(
-        record=StoreRecord(kind, record, MEMBERSHIP_DECODERS[kind].unpack(record.body, LAPTOP))
-    )
+    return StoreRecord(kind, record, MEMBERSHIP_DECODERS[kind].unpack(record.body, LAPTOP))
 
 
-def admission(us: Identity, ring: keyring.Keyring, member: PeerId) -> AccessChange:
+def admission(us: Identity, ring: keyring.Keyring, member: PeerId) -> StoreRecord:
     """Return the record that the creator admitted `member`."""
     invitation = ring.invite(us, (), int(time.time()) + 3600)
     unsigned = Admission(

@@ -1,4 +1,4 @@
-"""The user's requests to invite, allow or ban peers.
+"""The user's requests to invite or ban peers.
 
 Only the swarm's creator can do that. Other members can pass their own invitation on.
 """
@@ -15,8 +15,8 @@ from p2pnode.config.invitation import (
     encode,
 )
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.network.access.inviting import Routes, address_string, invite, pass_on
-from p2pnode.network.access.policy import ALLOWED_MAX, Access, OpenAccess
+from p2pnode.network.access.inviting import Routes, invite, pass_on
+from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.protocols.api.events import BanPeer, Event
 from p2pnode.protocols.wire.identity import PeerId, peer_from_text
 from p2pnode.status.reach import invitation_document
@@ -42,15 +42,6 @@ def parse_other_peer(text: str, local_peer: PeerId) -> PeerId:
     return peer
 
 
-def _objection_to_allowing(peer: PeerId, access: Access) -> str:
-    """Return why `peer` cannot be allowed, or an empty string."""
-    if peer in access.roster.banned:
-        return "that peer is banned; it can join from a new data directory"
-    if len(access.allowed) >= ALLOWED_MAX:
-        return f"{ALLOWED_MAX} allowed peers have not joined yet; send an invitation instead"
-    return ""
-
-
 def _check_room(access: Access) -> None:
     if access.roster.is_full:
         raise ConfigError(
@@ -61,7 +52,7 @@ def _check_room(access: Access) -> None:
 
 
 class AccessAdmin:
-    """Invites, admits and bans members. Get it from `Node.admission`.
+    """Invites and bans members. Get it from `Node.admission`.
 
     Its methods raise `ConfigError` in an open swarm, and until this node is a member itself. They
     raise `NotRunning` once the node has stopped.
@@ -92,7 +83,7 @@ class AccessAdmin:
         """
         if isinstance(self._access, Access) and not self._access.keyring.keys:
             received = self._access.unused_invitation
-            return encode(received) if received and received.secret else None
+            return encode(received) if received else None
         with suppress(ConfigError):
             return self.invite()
         return None
@@ -124,30 +115,6 @@ class AccessAdmin:
             seconds=LIFE_S if seconds is None else seconds,
             uses=USES if uses is None else uses,
         )
-
-    def allow(self, peer_id: str) -> str:
-        """Admit a peer without an invitation, when it connects to this node.
-
-        Args:
-            peer_id: The peer's id, `12D3KooW…`.
-
-        Returns:
-            The string that the peer joins with. It contains no secret.
-
-        Raises:
-            ConfigError: This node is not the swarm's creator, the peer id is invalid, or the peer
-                could not become a member.
-        """
-        access = self._creator_access("allow a peer")
-        _check_room(access)
-        peer = parse_other_peer(peer_id, access.peer)
-        if len(access.allowed) >= ALLOWED_MAX // 4:  # Members no longer need their rows.
-            for member in access.roster.members.keys() & access.allowed:
-                access.disallow(member)
-        if objection := _objection_to_allowing(peer, access):
-            raise ConfigError(objection, code=ErrorCode.INVALID_REQUEST, subject=peer_id)
-        access.allow(peer)
-        return address_string(access, self._routes)
 
     def ban(self, peer_id: str, *, force: bool = False) -> int:
         """Ban a peer from the whole swarm. Its earlier updates stay in the model.
@@ -181,8 +148,6 @@ class AccessAdmin:
                 "--force if nobody has joined since it was last online",
                 code=ErrorCode.NOT_CONNECTED,
             )
-        if peer in access.allowed:
-            access.disallow(peer)
         staying = len(access.roster.members.keys() - {peer})
         self._post_event(BanPeer(peer, access.keyring.new_key().encode()))
         return staying
@@ -225,8 +190,6 @@ class AccessAdmin:
                 uses = request.get("uses")
                 if isinstance(seconds, int | float | None) and isinstance(uses, int | None):
                     return invitation_document(self.invite(seconds, uses))
-            case {"do": "allow", "peer": str(peer)}:
-                return {"allowed": peer, "join": self.allow(peer)}
             case {"do": "ban", "peer": str(peer)}:
                 members = self.ban(peer, force=request.get("force") is True)
                 return {"banned": peer, "members": members}

@@ -86,7 +86,7 @@ def pass_on(access: Access, routes: Routes) -> str:
         ConfigError: The member has no invitation that would admit anyone.
     """
     received = access.keyring.invitation
-    if received is None or not received.secret:
+    if received is None:
         problem = "this member has no invitation to pass on"
     elif received.expires < time.time():
         problem = f"this member's invitation expired on {date(received.expires)}"
@@ -106,20 +106,6 @@ def pass_on(access: Access, routes: Routes) -> str:
 def _encode_with_members(invitation: Invitation, access: Access, routes: Routes) -> str:
     invitation = _with_routes(invitation, routes)
     return encode(replace(invitation, members=_choose_members(access, invitation, routes.peers)))
-
-
-def address_string(access: Access, routes: Routes) -> str:
-    """Return a join string without a secret, for a peer that was allowed by its peer id."""
-    ring = access.keyring
-    invitation = Invitation(
-        swarm=ring.swarm,
-        swarm_id=ring.swarm_id,
-        peer=access.peer,
-        addresses=(),
-        expires=0,
-        swarm_mode=ring.swarm_mode,
-    )
-    return encode(_with_routes(invitation, routes))
 
 
 def _with_routes(invitation: Invitation, routes: Routes) -> Invitation:

@@ -92,7 +92,6 @@ def join_or_create(config: Config, store: Store) -> Access | OpenAccess:
         identity,
         ring,
         roster,
-        store.allowed(),
         invitation=invitation,
         named=named,
         join=tuple(dict.fromkeys(addresses)),
@@ -180,8 +179,8 @@ def _longest_valid(invitations: Sequence[Invitation]) -> Invitation | None:
     return max(invitations, key=_validity, default=None)
 
 
-def _validity(invitation: Invitation) -> tuple[bool, int, int]:
-    return bool(invitation.secret), invitation.epoch, invitation.expires
+def _validity(invitation: Invitation) -> tuple[int, int]:
+    return invitation.epoch, invitation.expires
 
 
 def _accept_invitation(
@@ -293,8 +292,8 @@ def save_change(store: Store, access: Access, change: AccessChange) -> None:
     if change.keyring is not None:
         # Save the latest keyring, because changes may arrive out of order.
         key_file.save(store.directory, access.keyring)
-    else:
-        store.keep(change)
+    if change.record is not None:
+        store.keep(change.record)
         store.prune_records(lambda: access.roster.signatures)
 
 
@@ -308,8 +307,6 @@ def is_stranger(access: Access | OpenAccess, peer: PeerId) -> bool:
 
 def refusal_hint(access: Access | OpenAccess) -> str:
     """Return the likely reason why a member refused this node, with a remedy."""
-    if isinstance(access, Access) and access.status == AccessState.WAITING:
-        return f"the swarm's creator must run `p2pnode peers allow {peer_text(access.peer)}`"
     if access.status == AccessState.JOINING:
         return (
             "the invitation has expired, is used up or was revoked by a ban, or the swarm is full, "

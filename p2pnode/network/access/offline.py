@@ -1,4 +1,4 @@
-"""Invite, allow or ban peers while the daemon is stopped.
+"""Invite or ban peers while the daemon is stopped.
 
 The request is applied to the data directory. The other members learn of it after the next start.
 """
@@ -58,7 +58,7 @@ def offline_access(config: Config) -> Iterator[tuple[Access, Routes]]:
     with contextlib.closing(Store(config.data_dir)) as store:
         ring = key_file.load(config.data_dir)
         assert ring is not None
-        access = Access(Identity(store.seed), ring, load_roster(store, ring), store.allowed())
+        access = Access(Identity(store.seed), ring, load_roster(store, ring))
         access.changed = partial(save_change, store, access)
         addresses = json.loads(store.note(ADDRESSES_NOTE) or "[]")
         relays = json.loads(store.note(RELAYS_NOTE) or "[]") or all_relays(config, ring)

@@ -7,7 +7,6 @@ A banned peer is refused. Any other peer is admitted if one of these holds:
    it was offline.
 3. It has an invitation that the creator signed, that was derived from this node's keys, and that
    has neither expired nor been used up.
-4. This node is the creator, and its user has allowed the peer's id.
 
 The dialer checks the listener by the same rules. A node without keys trusts a peer that proves the
 secret of its invitation, or the peer that its join string named, and takes that peer's keys. All
@@ -19,14 +18,13 @@ file. Each part of the state is replaced atomically.
 
 from __future__ import annotations
 
-import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from p2pnode.config.invitation import SEED_BYTES, Invitation
+from p2pnode.config.invitation import Invitation
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.network.access.credentials import (
     Credentials,
@@ -51,13 +49,10 @@ from p2pnode.protocols.wire.members import (
     Invite,
     check_invite,
     check_ticket,
-    sign_invite,
     sign_ticket,
 )
 from p2pnode.status.link_failures import LinkFailure
 from p2pnode.status.network import AccessState
-
-ALLOWED_MAX = 1024  # Users enter these by hand.
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,8 +60,6 @@ class AccessChange:
     """A change that must be saved. Exactly one field is set."""
 
     keyring: Keyring | None = None
-    allowed: PeerId | None = None
-    disallowed: PeerId | None = None
     record: StoreRecord | None = None
 
 
@@ -83,7 +76,6 @@ class OpenAccess(OpenAdmission):
     """The access state of an open swarm, which every peer may join."""
 
     status = AccessState.OPEN
-    allowed: tuple[PeerId, ...] = ()
 
     def __init__(
         self, swarm: str, join: tuple[str, ...] = (), swarm_mode: str = MODELS_MODE
@@ -106,7 +98,6 @@ class Access:
         identity: This node's identity.
         keyring: The swarm's keys, as far as this node has them.
         roster: The swarm's members and bans.
-        allowed: Peers that the user allowed on this node.
         invitation: The invitation to join with. Until this node is a member, it defaults to the
             one in `keyring`.
         named: Peers that the user's join strings name. They are trusted while there are no keys.
@@ -123,7 +114,6 @@ class Access:
         identity: Identity,
         keyring: Keyring,
         roster: Roster,
-        allowed: frozenset[PeerId] = frozenset(),
         *,
         invitation: Invitation | None = None,
         named: Iterable[PeerId] = (),
@@ -140,9 +130,7 @@ class Access:
         self._clock = clock
         self._lock = threading.Lock()
         self.keyring = keyring
-        invitation = invitation or self.unused_invitation
-        self._allowed = allowed
-        self._invitation = invitation if invitation is not None and invitation.secret else None
+        self._invitation = invitation or self.unused_invitation
 
     @property
     def swarm(self) -> str:
@@ -185,11 +173,6 @@ class Access:
         """The invitation that this node still needs to become a member, if any."""
         return None if self.peer in self.roster.members else self.keyring.invitation
 
-    @property
-    def allowed(self) -> tuple[PeerId, ...]:
-        """The peers that the user allowed on this node, sorted."""
-        return tuple(sorted(self._allowed))
-
     # AdmissionCheck
 
     def allows(self, peer: PeerId) -> bool:
@@ -214,15 +197,12 @@ class Access:
         has_all_keys = self._proves_all_keys(keyring, received, DIALER, peer)
         is_member = peer in self.roster.members
         invitation = self._verify_invitation(keyring, received, peer)
-        is_trusted = is_member or invitation is not None or self._is_allowed(peer)
+        is_trusted = is_member or invitation is not None
         if not (has_all_keys or is_trusted):
             return None
 
-        if is_trusted and not is_member:
-            if invitation is None:
-                self._admit_allowed(peer)
-            else:
-                self.admitted(peer, invitation.invite, invitation.ticket)
+        if invitation is not None and not is_member:
+            self.admitted(peer, invitation.invite, invitation.ticket)
         keys = () if received.proofs else keyring.keys
         return self._message(keyring, LISTENER, peer, invitation, keys)
 
@@ -232,8 +212,8 @@ class Access:
         received = parse_credentials(credentials)
         if received is None or not keyring.keys or not self.allows(peer):
             return False
-        is_known = peer in self.roster.members or self._is_allowed(peer)
-        return is_known or self._verify_invitation(keyring, received, peer) is not None
+        is_member = peer in self.roster.members
+        return is_member or self._verify_invitation(keyring, received, peer) is not None
 
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
         """Check that `peer` is a member, and take its keys if this node has none.
@@ -258,19 +238,6 @@ class Access:
             return LinkFailure.NO_KEYS
         self._add_keys(received.keys)
         return ""
-
-    def _is_allowed(self, peer: PeerId) -> bool:
-        return peer in self._allowed and not self.roster.is_full
-
-    def _admit_allowed(self, peer: PeerId) -> None:
-        """Admit a peer that the user allowed, with a single-use invite made on its behalf."""
-        seed = secrets.token_bytes(SEED_BYTES)
-        swarm_id = self.keyring.swarm_id
-        now = int(self._clock())
-        invite = sign_invite(
-            self.identity, swarm_id, seed, uses=1, expires=now, epoch=self.roster.epoch
-        )
-        self.admitted(peer, invite, sign_ticket(seed, swarm_id, peer, self.peer))
 
     def _message(
         self,
@@ -337,18 +304,6 @@ class Access:
         """Add a key that came with a ban. An invalid key is ignored."""
         with suppress(ValueError):
             self._add_keys((Key.decode(secret),))
-
-    def allow(self, peer: PeerId) -> None:
-        """Admit `peer` on this node from now on, without proofs."""
-        with self._lock:
-            self._allowed |= {peer}
-        self.changed(AccessChange(allowed=peer))
-
-    def disallow(self, peer: PeerId) -> None:
-        """Revert `allow`."""
-        with self._lock:
-            self._allowed -= {peer}
-        self.changed(AccessChange(disallowed=peer))
 
     def recorded(self, record: StoreRecord) -> None:
         """Save a new roster record. A ban carries the swarm's next key."""

@@ -244,7 +244,6 @@ def _with_membership(
         status,
         access=AccessState.BANNED if driver.is_banned(core) else access.status,
         joining=driver.join_attempts.status(access),
-        allowed=tuple(peer_text(peer) for peer in access.allowed),
         banned=tuple(map(peer_text, access.roster.banned)),
         members=_members(parts, core, age=age, now=now),
         faults=dict(core.faults),

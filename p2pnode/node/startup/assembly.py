@@ -308,8 +308,7 @@ class NodeBuilder:
             if access.status is AccessState.JOINING:
                 _log_joining(access)
         if access.status is AccessState.WAITING:
-            peer = peer_text(Identity(store.seed).peer)
-            log.warning("not admitted yet: the creator must run `p2pnode peers allow %s`", peer)
+            log.warning("this node has lost the swarm's keys; start it with an invitation")
         task_chooses_mode = (
             isinstance(access, Access)
             and access.is_alone

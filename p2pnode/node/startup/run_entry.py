@@ -59,7 +59,6 @@ from p2pnode.protocols.wire.messages import (
     RunStage,
     truncate_text,
 )
-from p2pnode.status.network import AccessState
 from p2pnode.status.node import RefusalKind
 from p2pnode.status.reach import describe_no_response, list_endpoints
 from p2pnode.storage import checkpoints, durable
@@ -431,7 +430,7 @@ class RunEntry:
             if refusal.kind is RefusalKind.NOT_ADMITTED:
                 problem = f"a member has refused this node: {refusal_hint(access)}"
                 refused_s = refusal.at - self._first_refusals.setdefault(peer, refusal.at)
-                if refused_s >= REFUSED_S_MIN and access.status is not AccessState.WAITING:
+                if refused_s >= REFUSED_S_MIN:
                     raise ConfigError(problem, code=ErrorCode.JOIN_REFUSED)
                 return problem
         if (invitation := access.unused_invitation) is None:

@@ -7,7 +7,6 @@ import string
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import base58
 import pytest
@@ -34,6 +33,7 @@ from p2pnode.protocols.wire.members import SKEW_S_MAX, USES_MAX
 from p2pnode.protocols.wire.messages import Contact
 from tests.support import letters
 from tests.support.errors import raises
+from tests.support.invitations import UNSIGNED
 
 PEER = Identity(b"p" * 32).peer
 RELAY_ID = "12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X"
@@ -57,7 +57,6 @@ ONE = Invitation(
     20,
     SIGNED,
 )
-NO_SECRET: dict[str, Any] = {"seed": b"", "secret": b"", "uses": 0, "signature": b""}
 ALPHABET = "".join(sorted(set(string.ascii_letters + string.digits) - set("0OIl")))
 
 names = st.text(letters.VISIBLE, min_size=1, max_size=16)
@@ -152,8 +151,6 @@ def test_round_trips(invitation: Invitation) -> None:
     assert len(text) <= CHARACTERS_MAX
     assert is_invitation(text)
     assert decode(f" {text}\n") == invitation
-    without = replace(invitation, **NO_SECRET)
-    assert decode(encode(without)) == without
 
 
 @given(invitations, st.lists(changes, max_size=4))
@@ -273,9 +270,8 @@ def test_rejects_unusable_invitation_file(tmp_path: Path) -> None:
 def test_typical_invitation_is_short() -> None:
     assert 200 < len(encode(ONE)) <= 248
     assert set(encode(ONE).removeprefix(PREFIX)) <= set(ALPHABET)
-    assert len(encode(replace(ONE, **NO_SECRET))) < len(encode(ONE)) - 110
     assert (
-        len(encode(Invitation("x", bytes(8), bytes(32), (), 0)).removeprefix(PREFIX))
+        len(encode(Invitation("x", bytes(8), bytes(32), (), 0, **UNSIGNED)).removeprefix(PREFIX))
         >= CHARACTERS_MIN
     )
 
@@ -344,7 +340,6 @@ def test_expires_after_clock_skew_allowance() -> None:
     with raises(ErrorCode.EXPIRED_INVITATION) as caught:
         check_time(ONE, ONE.expires + SKEW_S_MAX + 1)
     assert "2027-01-15 08:00 UTC" in str(caught.value)
-    check_time(replace(ONE, **NO_SECRET), 2**40)  # it holds only addresses, which do not expire
 
 
 def test_join_addresses_end_in_peer_id() -> None:
@@ -370,3 +365,11 @@ def test_the_secret_is_never_shown() -> None:
         f"/srv/p2pnode-1/{peer_text(PEER)}: Permission denied",
     ):
         assert redact(harmless) == harmless
+
+
+def test_invitation_without_a_secret_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("p2pnode.config.invitation._HAS_SECRET", 0)
+        text = encode(ONE)
+    with raises(ErrorCode.INVALID_INVITATION):
+        decode(text)

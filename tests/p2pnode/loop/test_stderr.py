@@ -35,6 +35,7 @@ from p2pnode.storage.store import Store
 from tests.p2pnode.loop.test_node_process import replace_node_program, spawn
 from tests.support.commands import command
 from tests.support.errors import raises
+from tests.support.invitations import UNSIGNED
 from tests.support.processes import SOMEBODY, environment
 from tests.support.sites import (
     ALONE,
@@ -49,7 +50,9 @@ from tests.support.sites import (
 from tests.support.sparse_loop import disable_stride_limit
 from tests.support.waiting import wait_for
 
-INVITATION = encode(Invitation("greenhouse", b"swarm-id", peer_from_text(SOMEBODY), (), 2**31))
+INVITATION = encode(
+    Invitation("greenhouse", b"swarm-id", peer_from_text(SOMEBODY), (), 2**31, **UNSIGNED)
+)
 NEVER_CLOSED = f"""
 import sys, torch, p2pnode
 model = torch.nn.Linear(4, 2)

@@ -188,7 +188,7 @@ def test_control_api_handles_and_validates_requests(
     address = node.address
     response = ask(node.directory, {"do": "peers"})
     assert [row["peer_id"] for row in response.pop("roster")] == [node.status()["peer_id"]]
-    assert response == {"peers": [], "allowed": [], "banned": []}
+    assert response == {"peers": [], "banned": []}
     out = tmp_path / "out.safetensors"
     assert ask(node.directory, {"do": "export", "path": str(out)}) == {
         "path": str(out),
@@ -201,19 +201,17 @@ def test_control_api_handles_and_validates_requests(
     assert 0 < made["expires"] - time.time() <= 60
     assert decode(made["invitation"]).join == (address,)
     peer = peer_text(Identity(b"s" * 32).peer)
-    where = decode(ask(node.directory, {"do": "allow", "peer": peer})["join"])
-    assert (where.join, where.secret) == ((address,), b"")
     assert ask(node.directory, {"do": "ban", "peer": peer, "force": True}) == {
         "banned": peer,
         "members": 1,
     }
     status = node.status()
-    assert (status["access"], status["allowed"]) == ("invited", [])
+    assert status["access"] == "invited"
     assert status["banned"] == [peer]
     for request, code, detail in (
         ({"do": "invite", "seconds": 0}, ErrorCode.INVALID_VALUE, "366 days"),
         ({"do": "invite", "uses": 0}, ErrorCode.INVALID_VALUE, "1 to 1,000"),
-        ({"do": "allow"}, ErrorCode.INVALID_REQUEST, "'allow'"),
+        ({"do": "ban"}, ErrorCode.INVALID_REQUEST, "'ban'"),
         ({"do": "ban", "peer": "somebody"}, ErrorCode.UNKNOWN_PEER, "'somebody'"),
         ({"do": "ban", "peer": status["peer_id"]}, ErrorCode.INVALID_VALUE, "itself"),
         ({"do": "export", "path": "here"}, ErrorCode.INVALID_REQUEST, "'here'"),

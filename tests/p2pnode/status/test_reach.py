@@ -10,6 +10,7 @@ from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.messages import Contact
 from p2pnode.status.network import Reach
 from p2pnode.status.reach import invitation_reach, inviter_warning
+from tests.support.invitations import UNSIGNED
 from tests.support.namespaces import namespace as namespace
 from tests.support.namespaces import shell
 
@@ -36,7 +37,7 @@ HOME = "/ip4/192.168.1.2/tcp/1"
     ],
 )
 def test_warns_unless_an_address_is_public(address: str, reach: Reach) -> None:
-    invitation = Invitation("x", bytes(8), INVITER, (address,), 0)
+    invitation = Invitation("x", bytes(8), INVITER, (address,), 0, **UNSIGNED)
     assert invitation_reach(invitation) is reach
     assert (inviter_warning(invitation) is None) == (reach is Reach.INTERNET)
 
@@ -48,14 +49,20 @@ def test_relay_or_member_helps_only_if_it_is_public(host: str, reach: Reach) -> 
     address = f"/ip4/{host}/tcp/1"
     relays = (f"{address}/p2p/{peer_text(RELAY)}",)
     members = (Contact(MEMBER, (address,)),)
-    assert invitation_reach(Invitation("x", bytes(8), INVITER, (HOME,), 0, relays=relays)) is reach
     assert (
-        invitation_reach(Invitation("x", bytes(8), INVITER, (HOME,), 0, members=members)) is reach
+        invitation_reach(Invitation("x", bytes(8), INVITER, (HOME,), 0, **UNSIGNED, relays=relays))
+        is reach
+    )
+    assert (
+        invitation_reach(
+            Invitation("x", bytes(8), INVITER, (HOME,), 0, **UNSIGNED, members=members)
+        )
+        is reach
     )
 
 
 def test_local_warning_is_short_and_names_the_remedies() -> None:
-    warning = inviter_warning(Invitation("x", bytes(8), INVITER, (HOME,), 0))
+    warning = inviter_warning(Invitation("x", bytes(8), INVITER, (HOME,), 0, **UNSIGNED))
     assert warning is not None
     assert len(warning) < 200
     assert all(remedy in warning for remedy in ("VPN", "port", "relay"))

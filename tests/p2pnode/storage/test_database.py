@@ -22,7 +22,6 @@ def filled(directory: Path) -> Path:
             name = n.to_bytes(32, "big")
             insert(db, "peers", name, f'["/ip4/192.0.2.{n}/tcp/4001"]', 1.5 * n, "", "direct", 2.0)
             insert(db, "records", 2 * name, 1 + n % 2, b"somebody came, or was banned")
-            insert(db, "allowed", name, 1.0 + n)
             insert(db, "notes", f"note {n}", "text")
     return directory / STATE_FILE
 
@@ -55,7 +54,7 @@ def test_warning_names_unreadable_tables(tmp_path: Path) -> None:
     path.write_bytes(b"x" * PAGE_BYTES + path.read_bytes()[PAGE_BYTES:])
     warnings: list[str] = []
     open_database(path, warnings).close()
-    assert "records, allowed, notes" in warnings[0]
+    assert "records, notes" in warnings[0]
     assert not any(content(path.parent).values())
 
 
@@ -75,7 +74,7 @@ def test_old_write_ahead_log_is_not_applied_to_new_database(tmp_path: Path) -> N
     directory.mkdir()
     db = open_database(directory / STATE_FILE, [])
     with db:
-        insert(db, "allowed", bytes(32), 1.0)
+        insert(db, "notes", "note", "text")
     copy = tmp_path / "copy"
     copy.mkdir()
     for suffix in ("", "-wal"):  # as a power cut would leave them
@@ -87,7 +86,7 @@ def test_old_write_ahead_log_is_not_applied_to_new_database(tmp_path: Path) -> N
     warnings: list[str] = []
     open_database(copy / STATE_FILE, warnings).close()
     assert "was damaged" in warnings[0]
-    assert content(copy)["allowed"] == []
+    assert content(copy)["notes"] == []
     assert f"{STATE_FILE}-wal" not in [entry.name for entry in copy.iterdir()]
 
 

@@ -19,7 +19,7 @@ import pytest
 
 from p2pnode import Config, Node
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.network.access.joining import join_or_create
+from p2pnode.network.access.joining import join_or_create, load_roster
 from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.jobs.job_queue import JobQueue
@@ -36,6 +36,7 @@ from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.lock import InUseError
 from p2pnode.storage.store import Store
+from tests.p2pnode.network.access.test_policy import ban
 from tests.support.checkpoints import Desk, desk, model  # noqa: F401 - a fixture
 from tests.support.errors import raises
 from tests.support.waiting import COME_S, until
@@ -141,14 +142,12 @@ async def test_last_ban_survives_restart(tmp_path: Path, monkeypatch: pytest.Mon
     AccessWriter(opened, access, lambda work: tasks.append(asyncio.create_task(work)))
     with monkeypatch.context() as patch:
         patch.setattr(Store, "keep", full_disk)
-        access.allow(stranger)
+        ban(access, stranger)
         await until(lambda: opened.failure)
-        access.disallow(stranger)
-        await until(lambda: len(tasks) == 2)
     await asyncio.gather(*tasks)
-    allowed = opened.store.allowed()
+    roster = load_roster(opened.store, access.keyring)
     await opened.close()
-    assert stranger not in allowed
+    assert stranger in roster.banned
 
 
 @pytest.mark.realtime

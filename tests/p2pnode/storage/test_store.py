@@ -128,7 +128,7 @@ def test_pruning_keeps_valid_membership_records(
     store = Store(directory)
     ring = create_keyring(us, "x")
     changes = [admission(us, ring, Identity(bytes([number]) * 32).peer) for number in range(1, 10)]
-    records = [change.record.record for change in changes if change.record]
+    records = [change.record for change in changes]
     for change in changes:
         store.keep(change)
         store.prune_records(lambda: frozenset({records[0].signature}))

@@ -19,11 +19,11 @@ from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.admin import AccessAdmin
-from p2pnode.network.access.inviting import Routes, address_string, invite, pass_on
+from p2pnode.network.access.inviting import Routes, invite, pass_on
 from p2pnode.network.access.joining import join_addresses, join_or_create, refusal_hint, save_change
 from p2pnode.network.access.key_file import FILE
 from p2pnode.network.access.offline import _apply_to_roster, do_offline, note_addresses
-from p2pnode.network.access.policy import ALLOWED_MAX, Access, OpenAccess
+from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
@@ -33,7 +33,9 @@ from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
 from p2pnode.status.network import AccessState
 from p2pnode.storage.directory import KEY_FILE, prepare_directory
 from p2pnode.storage.store import Store
+from tests.p2pnode.network.access.test_policy import sync_roster
 from tests.support.errors import raises
+from tests.support.invitations import UNSIGNED
 from tests.support.processes import p2pnode
 
 HERE = "/ip4/192.0.2.7/tcp/4001"
@@ -201,21 +203,6 @@ def test_creator_may_switch_swarms_only_while_alone(
         bob.enter(join=[text])
 
 
-def test_allowed_peer_joins_with_string_without_secret(alice: Directory, bob: Directory) -> None:
-    host = alice.enter(swarm="greenhouse")
-    host.allow(bob.peer)
-    text = address_string(host, Routes([alice.address]))
-    assert decode(text).secret == b""
-    guest = bob.enter(join=[text])
-    assert (guest.status, guest.join) == (AccessState.WAITING, (alice.address,))
-    bob.again()
-    alice.again()
-    guest = bob.enter()
-    assert guest.status == AccessState.WAITING
-    assert meet(guest, alice.enter())
-    assert guest.status == AccessState.INVITED
-
-
 def test_open_swarm_logs_warning(
     alice: Directory, bob: Directory, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -283,16 +270,13 @@ def test_insecure_permissions_are_corrected(alice: Directory, name: str, mode: i
     assert not (alice.path / name).stat().st_mode & 0o077
 
 
-def test_allowed_and_banned_peers_survive_restart(alice: Directory) -> None:
-    allowed, other = (Identity(name * 32).peer for name in (b"1", b"2"))
+def test_banned_peers_survive_restart(alice: Directory) -> None:
+    other = Identity(b"2" * 32).peer
     access = alice.enter()
-    access.allow(allowed)
-    access.allow(other)
     alice.ban(access, other)
     alice.again()
     again = alice.enter()
     assert {*again.roster.banned} == {other}
-    assert again.allowed == access.allowed == (allowed,)
     assert again.keyring.keys == access.keyring.keys
     assert len(again.keyring.keys) == 2
 
@@ -318,7 +302,7 @@ def test_out_of_range_uses_are_rejected(alice: Directory, uses: int) -> None:
         invite(alice.enter(), Routes([alice.address]), uses=uses)
 
 
-def test_offline_invite_allow_and_ban(alice: Directory, tmp_path: Path) -> None:
+def test_offline_invite_and_ban(alice: Directory, tmp_path: Path) -> None:
     config = alice.config(swarm="greenhouse")
     alice.store.close()
     with raises(ErrorCode.NOT_RUNNING):
@@ -332,7 +316,6 @@ def test_offline_invite_allow_and_ban(alice: Directory, tmp_path: Path) -> None:
     invitation = decode(made["invitation"])
     assert (invitation.join, invitation.uses, made["uses"]) == ((alice.address,), 3, 3)
     assert invitation.secret == access.keyring.secret(invitation.invite.id, invitation.expires)
-    assert decode(do_offline(config, {"do": "allow", "peer": peer})["join"]).secret == b""
     assert do_offline(config, {"do": "ban", "peer": peer, "force": True}) == {
         "banned": peer,
         "members": 1,
@@ -340,8 +323,7 @@ def test_offline_invite_allow_and_ban(alice: Directory, tmp_path: Path) -> None:
     }
     for request, code, subject in (
         ({"do": "ban", "peer": "p2pnode1" + "x" * 44}, ErrorCode.UNKNOWN_PEER, "peer"),
-        ({"do": "allow", "peer": peer}, ErrorCode.INVALID_REQUEST, peer),
-        ({"do": "allow", "peer": peer_text(alice.peer)}, ErrorCode.INVALID_VALUE, "peer"),
+        ({"do": "ban", "peer": peer_text(alice.peer)}, ErrorCode.INVALID_VALUE, "peer"),
         ({"do": "invite", "seconds": LIFE_S_MAX + 1}, ErrorCode.INVALID_VALUE, "--expires"),
         ({"do": "invite", "uses": USES_MAX + 1}, ErrorCode.INVALID_VALUE, "--uses"),
     ):
@@ -350,7 +332,6 @@ def test_offline_invite_allow_and_ban(alice: Directory, tmp_path: Path) -> None:
     alice.again()
     again = alice.enter()
     assert [peer_text(banned) for banned in again.roster.banned] == [peer]
-    assert again.allowed == ()
     assert len(again.keyring.keys) == 2
 
 
@@ -399,23 +380,11 @@ def test_full_swarm_refuses_invitations_and_guests(
     assert not meet(carol.enter(join=[invitation]), host)
     with raises(ErrorCode.SWARM_FULL):
         admin.invite()
-    with raises(ErrorCode.SWARM_FULL):
-        admin.allow(peer_text(carol.peer))
 
     admin.ban(peer_text(bob.peer), force=True)
     assert meet(carol.enter(join=[admin.invite()]), host)
     with raises(ErrorCode.SWARM_FULL):
         admin.ban(peer_text(carol.peer))
-
-
-def test_allowed_peers_are_bounded(alice: Directory) -> None:
-    access = alice.enter()
-    access.changed = lambda change: None
-    admin = AccessAdmin(access, Routes(()), lambda event: None)
-    for number in range(ALLOWED_MAX):
-        access.allow(PeerId(number.to_bytes(32, "big")))
-    with raises(ErrorCode.INVALID_REQUEST):
-        admin.allow(peer_text(Identity(bytes(32)).peer))
 
 
 def test_running_node_accepts_only_own_swarms_invitation(alice: Directory, bob: Directory) -> None:
@@ -463,4 +432,18 @@ def test_new_directory_is_private_and_key_file_is_json(alice: Directory, tmp_pat
     access = alice.enter()
     document = json.loads((alice.path / FILE).read_text().splitlines()[0])  # then its checksum
     assert document["keys"] == [access.keyring.keys[0].encode().hex()]
-    assert Invitation("x", b"", alice.peer, (), 0).join == ()
+    assert Invitation("x", b"", alice.peer, (), 0, **UNSIGNED).join == ()
+
+
+def test_member_that_lost_its_keys_returns_with_a_used_invitation(
+    alice: Directory, bob: Directory
+) -> None:
+    host = alice.enter()
+    text = invite(host, Routes([alice.address]), uses=1)
+    guest = bob.enter(join=[text])
+    assert meet(guest, host)
+    sync_roster(host, guest)
+    (bob.store.directory / key_file.FILE).unlink()
+    assert bob.enter(join=[text]).status is AccessState.JOINING
+    assert bob.enter().status is AccessState.WAITING
+    assert meet(bob.enter(join=[text]), host)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import shutil
 from collections.abc import Callable
 from dataclasses import replace
@@ -15,14 +14,14 @@ import pytest
 
 from p2pnode import Config, ConfigError, Node
 from p2pnode.config.invitation import decode, encode
-from p2pnode.errors import ErrorCode, redact
+from p2pnode.errors import ErrorCode
 from p2pnode.network.access.key_file import load
 from p2pnode.network.access.offline import do_offline
 from p2pnode.network.access.policy import Access
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.status.link_failures import LinkFailure
 from p2pnode.status.network import AccessState
-from p2pnode.storage.directory import RUNS, peer_id, prepare_directory
+from p2pnode.storage.directory import RUNS
 from tests.support.errors import raises
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.nodes import QUICK
@@ -167,7 +166,6 @@ async def test_members_pass_their_invitation_on_while_the_creator_is_offline(mak
         for request in (
             bob.admission.invite,  # It is used up.
             lambda: bob.admission.invite(uses=5),
-            lambda: bob.admission.allow(carol.peer_id),
             lambda: bob.admission.ban(carol.peer_id),
         ):
             with raises(ErrorCode.CREATOR_ONLY):
@@ -232,36 +230,6 @@ async def test_joining_another_swarm_starts_another_run(make: Make, tmp_path: Pa
     ):
         await until(lambda: peers(bob) == {alice.peer_id})
     assert run_directory(tmp_path / "bob") != previous
-
-
-async def test_peer_is_allowed_by_id(make: Make, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "p2pnode")
-    alice = make("alice", swarm="greenhouse")
-    bob = make("bob")
-    prepare_directory(bob.config.data_dir)
-    bob_id = peer_id(bob.config.data_dir)
-    async with alice:
-        with raises(ErrorCode.INVITATION_REQUIRED):
-            await make("nobody", join=[alice.addresses[0]]).start()
-        where = alice.admission.allow(bob_id)
-        assert redact(where) == "p2pnode1…"
-        assert decode(where).secret == b""
-        async with make("bob", join=[where]) as bob, make("eve", join=[where]) as eve:
-            await until(lambda: peers(bob) == {alice.peer_id})
-            assert bob.status().access == AccessState.INVITED
-            assert f"the creator must run `p2pnode peers allow {bob_id}`" in caplog.text
-            assert f"the creator must run `p2pnode peers allow {eve.peer_id}`" in caplog.text
-            assert eve.status().access == AccessState.WAITING
-            assert not peers(eve)
-            alice.admission.allow(eve.peer_id)
-            await until(lambda: alice.peer_id in peers(eve))
-        assert set(alice.status().allowed) == {bob_id, eve_peer(alice, bob_id)}
-        assert "is now a member" in caplog.text
-
-
-def eve_peer(alice: Node, bob_id: str) -> str:
-    """Return the other peer that Alice allowed."""
-    return next(str(peer) for peer in alice.status().allowed if peer != bob_id)
 
 
 async def test_offline_ban_spreads_after_restart(make: Make) -> None:

@@ -108,7 +108,6 @@ def sync_roster(source: Access, *others: Access) -> None:
 def ban(member: Access, peer: PeerId, *others: Access) -> bytes:
     """Ban `peer`, inform `others`, and return the swarm's new key."""
     secret = member.keyring.new_key().encode()
-    member.disallow(peer)
     take(member, RecordKind.BAN, [member.roster.ban(member.identity, peer, secret)])
     sync_roster(member, *others)
     return secret
@@ -239,29 +238,6 @@ def test_expired_or_redated_invitation_is_refused(clock: Clock) -> None:
     assert not meet(redated, alice), "the secret is that of another date"
 
 
-def test_allowed_peer_joins_through_named_member_without_secret(clock: Clock) -> None:
-    alice, carol = members(clock, 2)
-    ring = Keyring(
-        "greenhouse",
-        alice.keyring.swarm_id,
-        (),
-        Invitation("greenhouse", alice.keyring.swarm_id, alice.peer, (), 0),
-    )
-    bob = make_access(new_identity(), ring, clock, named=[alice.peer])
-    assert bob.status == AccessState.WAITING
-    assert not meet(bob, alice)
-    alice.allow(bob.peer)
-    assert not meet(bob, carol), "only the creator knows that it is allowed"
-    assert meet(bob, alice)
-    assert bob.status == AccessState.INVITED
-    assert alice.roster.members[bob.peer].invite.by == alice.peer
-    sync_roster(alice, bob, carol)
-    assert bob.unused_invitation is None
-    assert meet(bob, carol)
-    stranger = make_access(new_identity(), ring, clock, named=[alice.peer])
-    assert not meet(stranger, alice)
-
-
 def test_other_swarm_and_malformed_credentials_are_refused(clock: Clock) -> None:
     alice = creator(clock)
     eve = creator(clock)
@@ -278,8 +254,8 @@ def test_other_swarm_and_malformed_credentials_are_refused(clock: Clock) -> None
     assert not meet(alice, same_id)
     bob = invited(alice, clock)
     assert not meet(bob, eve), "keys are not accepted from a peer without the invitation's secret"
-    impostor = make_access(eve.identity, same_id.keyring, clock, allowed=frozenset({bob.peer}))
-    assert not meet(bob, impostor)
+    offer = same_id._message(same_id.keyring, keyring.LISTENER, bob.peer, None, eve.keyring.keys)
+    assert bob.verify_reply(eve.peer, offer) == LinkFailure.UNPROVEN_MEMBERSHIP
     assert bob.status == AccessState.JOINING
     for data in (
         b"",
@@ -483,15 +459,10 @@ def test_each_change_is_reported_once(clock: Clock) -> None:
     changes = []
     alice.changed = changes.append
     stranger = some_peer()
-    alice.allow(stranger)
     ban(alice, stranger, bob)
     sync_roster(bob, alice)
-    allowed, disallowed, record, keys = changes
-    assert (allowed, disallowed, keys) == (
-        AccessChange(allowed=stranger),
-        AccessChange(disallowed=stranger),
-        AccessChange(keyring=alice.keyring),
-    )
+    record, keys = changes
+    assert keys == AccessChange(keyring=alice.keyring)
     assert record.record.content == alice.roster.banned[stranger]
 
 
