@@ -52,7 +52,6 @@ PRESETS: dict[str, Limits] = {"laptop": LAPTOP, "edge": EDGE}
 DEFAULT_SWARM = "default"
 CUSTOM_LOOP = "custom-loop"  # The `task` of a node that does not train by itself.
 LOOP_MODE = "sparse"
-_IDLING_MODES = ("models", "sparse")
 _UNSET = Path()
 CODE_KEYS = ("task", "merge", "mode")  # These may name the user's own code.
 _TYPE_NAMES = {
@@ -299,27 +298,15 @@ class Config(LearningSettings):
     evaluate_only: bool = setting(
         False,
         "Never train: follow the shared model, and publish its metrics on this node's test data.",
-        modes=_IDLING_MODES,
+        modes=("models", "sparse"),
     )
     on_plateau: str = setting(
         AUTO,
-        "Action of a daemon when the pooled validation loss stops improving. continue: keep "
-        "training. idle: pause together with the peers until a new member brings data. stop: "
-        "exit, unless still waiting for the first peer. auto: idle while waiting for the first "
-        "peer (in sparse mode, unless the training data is a Dataset), and otherwise continue.",
-        choices=(AUTO, "continue", "idle", "stop"),
+        "Action of a daemon whose validation loss stops improving before its first peer arrives. "
+        "auto: idle until then, unless the training data is a Dataset. continue: keep training.",
+        choices=(AUTO, "continue"),
         in_loops=False,
-        modes=_IDLING_MODES,
-    )
-    patience_steps: int = setting(
-        0,
-        "Number of local steps without a 1 % improvement in validation loss that counts as a "
-        "plateau. 0: the number of steps that it took to reach the lowest loss, but at least "
-        "1,000.",
-        low=0,
-        high=1e9,
-        in_loops=False,
-        modes=_IDLING_MODES,
+        modes=("sparse",),
     )
     checkpoint_every_s: float = setting(
         0.0,
@@ -432,7 +419,12 @@ class Config(LearningSettings):
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="public_network",
             )
-        self._check_stopping()
+        if self.evaluate_only and self.task != CUSTOM_LOOP and not self.share_status:
+            raise ConfigError(
+                "evaluate_only does not work with share_status = false; leave one of them out",
+                code=ErrorCode.CONFLICTING_SETTINGS,
+                subject="evaluate_only",
+            )
         if self.shard_index >= self.shard_count:
             raise ConfigError(
                 f"shard_index is {self.shard_index}, but with shard_count {self.shard_count} the "
@@ -440,26 +432,6 @@ class Config(LearningSettings):
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="shard_index",
             )
-
-    def _check_stopping(self) -> None:
-        watches_loss = self.on_plateau in ("idle", "stop")
-        is_evaluating_daemon = self.evaluate_only and self.task != CUSTOM_LOOP
-        if (self.evaluate_only or self.steps) and watches_loss:
-            key, reason = "on_plateau", "steps" if self.steps else "evaluate_only"
-        elif self.steps and self.patience_steps:
-            key, reason = "patience_steps", "steps"
-        elif self.patience_steps and (self.evaluate_only or self.on_plateau == "continue"):
-            key = "patience_steps"
-            reason = "evaluate_only" if self.evaluate_only else "on_plateau = continue"
-        elif not self.share_status and (watches_loss or is_evaluating_daemon):
-            key, reason = "on_plateau" if watches_loss else "evaluate_only", "share_status = false"
-        else:
-            return
-        raise ConfigError(
-            f"{key} does not work with {reason}; leave one of them out",
-            code=ErrorCode.CONFLICTING_SETTINGS,
-            subject=key,
-        )
 
     @property
     def bounds(self) -> Limits:
@@ -499,8 +471,6 @@ class Config(LearningSettings):
                 return "without public_network"
             case "alpha" if self.shard_count == 1:
                 return "while shard_count is 1"
-            case "patience_steps" if self.base_mode == "models" and self.on_plateau == AUTO:
-                return "in mode 'models' unless on_plateau is idle or stop"
             case "steps" if self.base_mode not in (AUTO, LOOP_MODE):
                 return f"in mode '{self.mode}'"
             case "steps" if self.evaluate_only and self.task != CUSTOM_LOOP:

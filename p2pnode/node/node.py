@@ -117,8 +117,8 @@ class Node:
         transport: Internal. Replaces the libp2p transport in tests.
         trainer: Internal. Replaces the training process in tests.
         on_stop_request: Called when `p2pnode stop` is run. Without it, the node refuses that
-            command, but answers other commands as a daemon does. With `on_plateau = "stop"`, a
-            plateau also calls this function instead of `Node.stop`, as does the end of a plan.
+            command, but answers other commands as a daemon does. The end of a plan also calls
+            this function instead of `Node.stop`.
 
     Attributes:
         config: The settings. After `start`, they include the swarm's name and mode.
@@ -255,7 +255,6 @@ class Node:
             snapshot=driver.snapshot,
             post_event=driver.post_event,
             on_idle_changed=self._allow_steps,
-            stop=self._stop_early,
         )
         parts.jobs.evaluator.on_evaluated = self._on_evaluated
         parts.jobs.evaluator.is_needed = evaluations.needs_evaluation

@@ -16,19 +16,11 @@ class PlateauDetector:
 
     Args:
         initial_steps: The step count at which the observation begins.
-        patience_steps: A fixed number of steps to wait for a new lowest loss, instead of that rule.
         patience_steps_min: The minimum under that rule.
     """
 
-    def __init__(
-        self,
-        initial_steps: int,
-        *,
-        patience_steps: int | None = None,
-        patience_steps_min: int = PLATEAU_STEPS_MIN,
-    ) -> None:
+    def __init__(self, initial_steps: int, *, patience_steps_min: int = PLATEAU_STEPS_MIN) -> None:
         self._patience_steps_min = patience_steps_min
-        self._patience_steps = patience_steps
         self._initial_steps = initial_steps
         self._lowest_loss = math.inf
         self._deadline_step: int | None = None  # None while the model is not improving.
@@ -42,7 +34,7 @@ class PlateauDetector:
         if loss < self._lowest_loss - max(min_delta, IMPROVEMENT_MIN * abs(loss)):
             self._lowest_loss = loss
             doubling_steps = max(self._patience_steps_min, steps - self._initial_steps)
-            self._deadline_step = steps + (self._patience_steps or doubling_steps)
+            self._deadline_step = steps + doubling_steps
         elif self.is_overdue(steps):
             self._deadline_step = None
         return self._deadline_step is not None

@@ -47,16 +47,6 @@ class SwarmProgress:
     quorum: int = 0
     present: int = 0
 
-    @property
-    def is_anyone_training(self) -> bool:
-        """True unless all members that are online have reported that they don't train."""
-        resting = {
-            member.id
-            for member in self.members
-            if member.has_left or member.activity is not Activity.TRAINING
-        }
-        return not resting.issuperset(self.online)
-
 
 def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) -> SwarmProgress:
     """Return the progress that a core's status shows."""

@@ -1,4 +1,4 @@
-"""Publish a node's evaluations, pool those of all members, and idle or stop on a plateau.
+"""Publish a node's evaluations, pool those of all members, and idle on a plateau while alone.
 
 A training loop decides by itself when it stops. Nothing here acts on a private node's losses.
 """
@@ -7,33 +7,28 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
-import time
 from collections.abc import Callable
 from dataclasses import replace
 
 from p2pnode.config.config import CUSTOM_LOOP
-from p2pnode.config.swarm_mode import AUTO
 from p2pnode.ipc.messages import Evaluation
 from p2pnode.ipc.statistics import StatisticsDisclosure
 from p2pnode.node.components import Components
 from p2pnode.node.reporting.early_stopping import EarlyStopping
 from p2pnode.node.reporting.pooling import EvaluationRecord, pool
 from p2pnode.notices import printable
-from p2pnode.protocols.api.events import Activity, ActivityChanged, Event, ModelEvaluated
+from p2pnode.protocols.api.events import Event, ModelEvaluated
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.scores import NO_SCORES
 from p2pnode.status.evaluation import EVALUATION_LABEL, SwarmEvaluation
+from p2pnode.status.metric_sums import compute_metrics
 from p2pnode.status.progress import collect_progress, members_of, reports_of
 
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 0.5
-# Before it stops, an idle node waits for the members' evaluations of the final model. Not tuned.
-LINGER_S_MIN = 3.0
-LINGER_S_MAX = 30.0
 
 
 def _training_position(core: CoreStatus) -> int:
@@ -66,14 +61,13 @@ def read_evaluation(
 
 
 class EvaluationExchange:
-    """Publishes one node's evaluations, and idles or stops the node on a plateau.
+    """Publishes one node's evaluations, and idles the node on a plateau until it has a partner.
 
     Args:
         parts: The node's components.
         snapshot: Returns the core's status.
         post_event: Passes an event to the core.
         on_idle_changed: Called after `is_idle` has changed.
-        stop: Stops the node.
 
     Attributes:
         is_idle: True if the node should take no steps, because of a plateau.
@@ -86,7 +80,6 @@ class EvaluationExchange:
         snapshot: Callable[[], CoreStatus],
         post_event: Callable[[Event], None],
         on_idle_changed: Callable[[], None],
-        stop: Callable[[], None],
     ) -> None:
         config = parts.config
         self._parts = parts
@@ -94,16 +87,12 @@ class EvaluationExchange:
         self._snapshot = snapshot
         self._post_event = post_event
         self._on_idle_changed = on_idle_changed
-        self._stop = stop
         self._id = peer_text(parts.identity.peer)
         self._disclosure = StatisticsDisclosure(is_private=parts.ready.is_private, show=log.info)
         self._local: EvaluationRecord | None = None
-        self._has_met_partner = False
-        self._is_satisfied = False
-        self._idle_since = math.inf
         self._stopping: EarlyStopping | None = None
         if _may_idle(parts):
-            self._stopping = EarlyStopping(config.patience_steps, steps=self._steps)
+            self._stopping = EarlyStopping(steps=self._steps)
         self.is_idle = False
 
     def read(self) -> SwarmEvaluation:
@@ -120,7 +109,8 @@ class EvaluationExchange:
             sums = self._disclosed_sums()
             self._post_event(ModelEvaluated(age, scores.test_metric, scores.test_loss, sums))
         if self._stopping is not None and self._local is not None:
-            self._stopping.on_evaluated(self.read(), steps=self._steps)
+            loss = compute_metrics(self._local.sums).get("loss")
+            self._stopping.on_evaluated(loss, steps=self._steps)
         self._check()
 
     def _to_record(self, result: Evaluation) -> EvaluationRecord | None:
@@ -160,8 +150,6 @@ class EvaluationExchange:
     @property
     def _steps(self) -> int:
         """Count only published steps, because other steps can't improve the shared model."""
-        if self._config.mode_spec.exchanges_models:
-            return self._snapshot().steps
         jobs = self._parts.jobs.ledger_jobs
         return jobs.steps - jobs.withheld_steps
 
@@ -171,45 +159,23 @@ class EvaluationExchange:
         progress = collect_progress(self._snapshot(), self._id)
         ledger = progress.ledger
         if progress.online or (ledger is not None and ledger.updates):
-            self._has_met_partner = True
-        if self._has_met_partner and self._config.on_plateau == AUTO:
             self._stopping = None
             self._set_idle(False)
-            return
-        has_plateaued = self._stopping.has_plateaued
-        self._set_idle(has_plateaued and not progress.is_anyone_training)
-        is_satisfied = has_plateaued and self._config.on_plateau != AUTO
-        if is_satisfied != self._is_satisfied:
-            self._is_satisfied = is_satisfied
-            self._post_event(
-                ActivityChanged(Activity.SATISFIED if is_satisfied else Activity.TRAINING)
-            )
-        if self._config.on_plateau == "stop" and self._has_met_partner:
-            self._stop_if_settled()
+        else:
+            self._set_idle(self._stopping.has_plateaued)
 
     def _set_idle(self, is_idle: bool) -> None:
         if is_idle == self.is_idle:
             return
         self.is_idle = is_idle
-        self._idle_since = time.monotonic() if is_idle else math.inf
         if is_idle:
             log.info(
                 "the validation loss no longer improves, so training idles until a member joins "
-                "(see the setting on_plateau)"
+                "(see the setting sparse.on_plateau)"
             )
         else:
             log.info("training resumes, because a member has joined or the loss improves again")
         self._on_idle_changed()
-
-    def _stop_if_settled(self) -> None:
-        idle_s = time.monotonic() - self._idle_since
-        if idle_s < LINGER_S_MIN:
-            return
-        pooled = self.read().pooled
-        if idle_s >= LINGER_S_MAX or (pooled is not None and pooled.is_exact):
-            log.info("stopping, because the pooled validation loss no longer improves")
-            self._stopping = None
-            self._stop()
 
 
 def _may_idle(parts: Components) -> bool:
@@ -218,6 +184,4 @@ def _may_idle(parts: Components) -> bool:
         return False
     has_own_rule = config.task == CUSTOM_LOOP or parts.intake is not None
     is_possible = not has_own_rule and not parts.ready.is_private
-    if config.on_plateau == AUTO:
-        return is_possible and config.mode == "sparse" and parts.ready.may_idle
-    return is_possible
+    return is_possible and config.mode == "sparse" and parts.ready.may_idle

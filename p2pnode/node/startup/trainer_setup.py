@@ -9,7 +9,7 @@ from dataclasses import fields
 from hashlib import sha256
 from pathlib import Path
 
-from p2pnode.config.config import CUSTOM_LOOP, Config, modes_using, unused_setting
+from p2pnode.config.config import CUSTOM_LOOP, Config, modes_using
 from p2pnode.config.learning import LearningSettings
 from p2pnode.config.privacy import few_samples_warning
 from p2pnode.config.swarm_mode import AUTO
@@ -83,8 +83,7 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
     """Check the trainer's startup report against the config, and warn about likely problems.
 
     Raises:
-        ConfigError: The model exceeds the limits, the task ignores a setting, or the mode
-            doesn't support the task's buffer.
+        ConfigError: The model exceeds the limits, or the mode doesn't support the task's buffer.
     """
     if ready.buffer is not None and config.base_mode not in ("sparse", "models"):
         raise ConfigError(
@@ -92,7 +91,6 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
             code=ErrorCode.UNSUITABLE_MODE,
             subject="mode",
         )
-    _check_used_by_task(config, ready)
     # For a training loop, `join` prints this warning.
     if not is_loop and ready.buffer is None and ready.samples < config.samples_min:
         log.warning("%s", few_samples_warning(ready.samples, is_private=ready.is_private))
@@ -111,15 +109,6 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
     if config.mode_spec.exchanges_models:
         log.info("mode %s, with the merge rule %s", config.mode, config.merge)
         _warn_if_slow(config, size)
-
-
-def _check_used_by_task(config: Config, ready: Ready) -> None:
-    watches_loss = config.on_plateau in ("idle", "stop")
-    if (watches_loss or config.patience_steps) and (ready.is_private or ready.buffer is not None):
-        name = "on_plateau" if watches_loss else "patience_steps"
-        raise unused_setting(name, "with a SampleBuffer or a privacy budget")
-    if config.patience_steps and not (watches_loss or ready.may_idle):
-        raise unused_setting("patience_steps", "with this task unless on_plateau is idle or stop")
 
 
 def _warn_if_slow(config: Config, size: int) -> None:

@@ -230,6 +230,12 @@ def test_resolves_data_directory(tmp_path: Path) -> None:
             "scalars.batch_wait_s",
             ["0 to 3,600"],
         ),
+        (
+            'sparse.on_plateau = "stop"',
+            ErrorCode.UNKNOWN_NAME,
+            "sparse.on_plateau",
+            ["auto, continue"],
+        ),
         ('limits = "huge"', ErrorCode.UNKNOWN_NAME, "limits", ["laptop, edge"]),
         ("shard_index = 4\nshard_count = 4", ErrorCode.CONFLICTING_SETTINGS, "shard_index", []),
         ("swarm = ", ErrorCode.UNREADABLE_FILE, None, ["TOML"]),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,7 +13,6 @@ from p2pnode import Config, ErrorCode
 from p2pnode.cli.recipes.recipe_options import node_config
 from p2pnode.config.config import SETTINGS, modes_using
 from p2pnode.config.public_network import BOOTSTRAP_PEERS
-from p2pnode.node.startup.trainer_setup import check_trainer
 from tests.support.errors import raises
 
 
@@ -34,8 +32,7 @@ from tests.support.errors import raises
         ("device", "cpu"),
         ("threads", 1),
         ("evaluate_alone", True),
-        ("on_plateau", "stop"),
-        ("patience_steps", 5),
+        ("sparse.on_plateau", "continue"),
         ("task", "mnist"),
         ("data_dir", "elsewhere"),
     ],
@@ -88,7 +85,6 @@ def test_recipes_refuse_settings_that_they_decide(
     [
         ("alpha", {"alpha": 0.3}),
         ("public_bootstrap", {"public_bootstrap": BOOTSTRAP_PEERS}),
-        ("patience_steps", {"patience_steps": 5, "mode": "models"}),
         ("evaluate_alone", {"evaluate_alone": True, "evaluate_only": True}),
         ("threads", {"threads": 2, "task": "custom-loop"}),
     ],
@@ -96,21 +92,3 @@ def test_recipes_refuse_settings_that_they_decide(
 def test_daemon_refuses_a_setting_that_another_disables(key: str, settings: dict[str, Any]) -> None:
     with raises(ErrorCode.UNUSED_SETTING, key):
         Config(**settings)
-
-
-@pytest.mark.parametrize(
-    ("key", "settings", "report"),
-    [
-        ("on_plateau", {"on_plateau": "stop"}, {"buffer": object()}),
-        ("on_plateau", {"on_plateau": "idle"}, {"is_private": True}),
-        ("patience_steps", {"patience_steps": 5}, {"may_idle": False}),
-    ],
-)
-def test_daemon_refuses_a_setting_that_its_task_disables(
-    key: str, settings: dict[str, Any], report: dict[str, Any]
-) -> None:
-    ready: Any = SimpleNamespace(
-        **{"buffer": None, "is_private": False, "may_idle": True, **report}
-    )
-    with raises(ErrorCode.UNUSED_SETTING, key):
-        check_trainer(Config(mode="sparse", **settings), ready, is_loop=False)

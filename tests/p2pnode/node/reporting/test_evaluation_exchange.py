@@ -1,10 +1,9 @@
-"""Daemons pool their evaluations, and idle or stop together on a plateau."""
+"""Daemons pool their evaluations, and idle on a plateau while they are alone."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from typing import Any
 
 import pytest
 import torch
@@ -13,7 +12,7 @@ from torch.nn.functional import binary_cross_entropy_with_logits
 
 from p2pnode import Config, ConfigError, ErrorCode, Node, Shard, Task
 from p2pnode.cli.node.status_view import evaluation_lines
-from p2pnode.status.node import NodeState, NodeStatus, TrainerState
+from p2pnode.status.node import NodeStatus, TrainerState
 from p2pnode.status.serialization import from_json, to_json
 from tests.support.nodes_with_ledger import make
 from tests.support.waiting import until
@@ -21,7 +20,6 @@ from tests.support.waiting import until
 __all__ = ["make"]
 
 Make = Callable[..., Node]
-SPARSE: dict[str, Any] = {"mode": "sparse", "patience_steps": 100}
 
 
 def site_data(index: int) -> tuple[torch.Tensor, torch.Tensor]:
@@ -46,7 +44,7 @@ def make_site(shard: Shard) -> Task:
 def have_settled(*nodes: Node) -> bool:
     """Return True if no node is training, and each has pooled all evaluations of its model."""
     return all(
-        status.trainer.state is not TrainerState.WORKING
+        (status.paused or status.trainer.state is TrainerState.EVALUATING)
         and status.evaluated
         and status.ledger.settled
         and (pooled := status.evaluation.pooled) is not None
@@ -56,22 +54,21 @@ def have_settled(*nodes: Node) -> bool:
 
 
 @pytest.mark.long
-async def test_members_idle_together_and_resume_for_a_new_member(make: Make) -> None:
-    idling = {**SPARSE, "on_plateau": "idle"}
-    first = make("first", make_site, **idling)
-    second = make("second", make_site, shard_index=1, **idling)
+async def test_evaluator_pools_the_metrics_of_all_members(make: Make) -> None:
+    first = make("first", make_site, mode="sparse")
+    second = make("second", make_site, shard_index=1, mode="sparse")
     auditor = make("auditor", make_site, shard_index=2, mode="sparse", evaluate_only=True)
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(first)
-        await until(lambda: have_settled(first))
-        steps_alone = first.status().steps
         for node in (second, auditor):
             await stack.enter_async_context(node)
             await node.join(first.addresses[0])
+        await until(lambda: auditor.status().ledger.authors == 2 and second.status().steps > 200)
+        for node in (first, second):
+            node.pause(True)
         await until(lambda: have_settled(first, second, auditor))
         status = auditor.status()
         weights = (await auditor.weights()).to_torch()
-        assert first.status().steps > steps_alone
 
     assert (status.steps, status.trainer.state, status.errors) == (0, TrainerState.EVALUATING, 0)
     assert [(member.name, member.count) for member in status.evaluation.members] == [
@@ -100,7 +97,7 @@ async def test_members_idle_together_and_resume_for_a_new_member(make: Make) -> 
 
 @pytest.mark.long
 async def test_by_default_idles_only_until_the_first_partner_joins(make: Make) -> None:
-    async with make("first", make_site, **SPARSE, on_plateau="auto") as first:
+    async with make("first", make_site, mode="sparse", on_plateau="auto") as first:
         await until(lambda: first.status().trainer.state is TrainerState.IDLE)
         steps = first.status().steps
         async with make("second", make_site, shard_index=1, mode="sparse") as second:
@@ -109,35 +106,7 @@ async def test_by_default_idles_only_until_the_first_partner_joins(make: Make) -
             assert first.status().trainer.state is TrainerState.WORKING
 
 
-@pytest.mark.long
-async def test_members_stop_on_a_plateau(make: Make) -> None:
-    stopping = {**SPARSE, "on_plateau": "stop"}
-    async with (
-        make("first", make_site, **stopping) as first,
-        make("second", make_site, shard_index=1, **stopping) as second,
-    ):
-        await second.join(first.addresses[0])
-        await until(lambda: first.state is second.state is NodeState.STOPPED)
-    for node in (first, second):
-        assert len(node.status().evaluation.members) == 2
-
-
-@pytest.mark.realtime
-async def test_idles_when_whole_models_are_exchanged(make: Make) -> None:
-    settings = {"mode": "models", "on_plateau": "idle", "patience_steps": 50}
-    async with make("first", make_site, **settings) as node:
-        await until(lambda: node.status().trainer.state is TrainerState.IDLE)
-
-
-@pytest.mark.parametrize(
-    "settings",
-    [
-        {"evaluate_only": True, "on_plateau": "stop"},
-        {"patience_steps": 5, "on_plateau": "continue"},
-        {"share_status": False, "on_plateau": "idle"},
-    ],
-)
-def test_rejects_settings_without_effect(settings: dict[str, Any]) -> None:
+def test_evaluator_must_share_its_status() -> None:
     with pytest.raises(ConfigError) as error:
-        Config(**settings)
+        Config(evaluate_only=True, share_status=False)
     assert error.value.code is ErrorCode.CONFLICTING_SETTINGS

@@ -1,10 +1,9 @@
-"""Pooled figures state which models they describe, and a plateau needs every peer."""
+"""Pooled figures state which models they describe."""
 
 from __future__ import annotations
 
 import pytest
 
-from p2pnode.node.reporting.early_stopping import EarlyStopping
 from p2pnode.node.reporting.evaluation_exchange import read_evaluation
 from p2pnode.node.reporting.pooling import EvaluationRecord, pool
 from p2pnode.protocols.api import events as ev
@@ -14,7 +13,6 @@ from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.evaluation import SwarmEvaluation
 from p2pnode.status.metric_sums import loss_sums
-from p2pnode.status.progress import collect_progress
 from tests.support.core import identity
 from tests.support.fake_nodes import fake_swarm
 
@@ -44,15 +42,6 @@ def test_mixed_models_are_marked_and_old_models_left_out(
     assert [member.is_pooled for member in evaluation.members] == [True, members == 2]
 
 
-def test_new_validation_data_restarts_the_patience() -> None:
-    stopping = EarlyStopping(100, steps=0)
-    for steps in (0, 100):
-        stopping.on_evaluated(pooled(me=("aa", 9, 1.0)), steps=steps)
-    assert stopping.has_plateaued
-    stopping.on_evaluated(pooled(me=("aa", 9, 1.0), new=("aa", 9, 5.0)), steps=100)
-    assert not stopping.has_plateaued
-
-
 def test_reports_of_progress_mark_evaluations() -> None:
     modes = (ProgressSettings(), PresenceSettings())
     swarm = fake_swarm(5, modes=modes)
@@ -67,7 +56,6 @@ def test_reports_of_progress_mark_evaluations() -> None:
     swarm.run(5)
     core = swarm[0].core.status(swarm.now)
 
-    assert collect_progress(core, ids[0]).is_anyone_training
     members = read_evaluation(core, local_id=ids[0], local=None).members
     assert [(member.model, member.position) for member in members] == [("aa", 9)] * 4
     assert [member.id for member in members if member.has_plateaued] == [ids[1]]
