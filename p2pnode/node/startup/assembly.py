@@ -23,13 +23,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pnode.config.config import CUSTOM_LOOP, Config
-from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import Ready, TrainerSettings
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder
 from p2pnode.network.access import key_file
-from p2pnode.network.access.joining import all_relays, join_or_create, settle, undo_join
+from p2pnode.network.access.joining import all_relays, join_or_create, undo_join
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.offline import note_relays
 from p2pnode.network.access.policy import Access, OpenAccess
@@ -101,7 +100,6 @@ class _Membership:
 
     access: Access | OpenAccess
     previous_keyring: Keyring | None
-    task_chooses_mode: bool
 
     @property
     def is_new_swarm(self) -> bool:
@@ -309,18 +307,7 @@ class NodeBuilder:
                 _log_joining(access)
         if access.status is AccessState.WAITING:
             log.warning("this node has lost the swarm's keys; start it with an invitation")
-        task_chooses_mode = (
-            isinstance(access, Access)
-            and access.is_alone
-            and not self._is_loop
-            and access.swarm_mode == DEFAULT_MODE
-            and self._config.mode == AUTO
-        )
-        return _Membership(
-            access=access,
-            previous_keyring=previous_keyring,
-            task_chooses_mode=task_chooses_mode,
-        )
+        return _Membership(access=access, previous_keyring=previous_keyring)
 
     def _watch_access(self, access: Access, disk: DiskWriter) -> None:
         """Notify the core of each peer that proves an invitation, and save changes to `access`."""
@@ -345,9 +332,7 @@ class NodeBuilder:
         access = membership.access
         info = replace(_node_info(self._config, store), run=entry.run.directory.name)
         saved_state = await self._recover(disk, entry.run.directory)
-        settings = trainer_settings(
-            self._config, self._task, store, may_choose=membership.task_chooses_mode
-        )
+        settings = trainer_settings(self._config, self._task, store)
         is_guest = isinstance(access, Access) and not access.keyring.created
         settings = replace(settings, is_guest=is_guest)
         create = partial(self._trainer_factory, settings, self._blobs.directory)
@@ -360,8 +345,6 @@ class NodeBuilder:
             await metrics.start()
             transport, data_cap = await network
             trainer, ready = await trainer_start
-        if membership.task_chooses_mode and ready.mode != DEFAULT_MODE:
-            self._switch_mode(store, access, ready.mode)
         check_trainer(self._config, ready, is_loop=self._is_loop)
         ledger = await self._load_ledger(disk, ready)
         return _Services(
@@ -385,16 +368,6 @@ class NodeBuilder:
         self._stack.push_async_callback(data_cap.save)
         self._stack.push_async_callback(transport.stop)  # Before the final count is saved.
         return transport, data_cap
-
-    def _switch_mode(self, store: Store, access: Access | OpenAccess, mode: str) -> None:
-        """Change the mode of a new swarm whose task doesn't support the default mode."""
-        self._config = replace(self._config, mode=mode)  # Refuses unused settings.
-        if LEARNING_MODES[mode].exchanges_models:
-            log.info(
-                "this swarm exchanges models, because sparse updates don't support "
-                "float64 or complex parameters"
-            )
-        settle(store, access, mode)
 
     async def _load_ledger(self, disk: DiskWriter, ready: Ready) -> SavedLedger | None:
         if self._config.mode_spec.exchanges_models:
