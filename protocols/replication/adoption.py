@@ -27,11 +27,7 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.replication.events import HistoryReplaced
-from p2pnode.protocols.replication.messages import (
-    COUNT_MAX,
-    LedgerCheckpointOffer,
-    LedgerCheckpointRequest,
-)
+from p2pnode.protocols.replication.messages import LedgerCheckpointOffer
 from p2pnode.protocols.replication.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.transfer.fetch import Requester
 from p2pnode.protocols.wire.entries import PrefixHash
@@ -210,11 +206,9 @@ class Adoption(Requester):
         self._next_request_at = NEVER
         if self._context.server.bulk and (sources := self._sources(turn.now)):
             state = min(sources, key=lambda state: self._last_turn_at.get(state.link.peer, NEVER))
-            state.may_offer = True
             remember(self._last_turn_at, state.link.peer, turn.now, SOURCES_MAX)
             self._next_request_at = turn.now + self._limits.checkpoint_wait_s
-            missing = 0 if state.conflict is None else state.conflict.missing
-            turn.send(state.link.peer, LedgerCheckpointRequest(min(missing, COUNT_MAX)))
+            state.request_checkpoint(turn)
 
     @property
     def deadline(self) -> float:
@@ -229,7 +223,7 @@ class Adoption(Requester):
         is_wanted = state.may_offer and state in self._sources(turn.now)
         if self._candidate is not None or not is_wanted or offer.digest in self._transfers:
             return
-        state.may_offer = False
+        state.on_offer_accepted()
         remember(self._last_turn_at, peer, turn.now, SOURCES_MAX)
         if offer.size > self._limits.model_bytes_max:
             self._reject(peer, f"its {offer.size} bytes exceed the limit model_bytes_max", turn)

@@ -35,9 +35,7 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.author_log import AuthorLog
 from p2pnode.protocols.ledger.history import (
     HistoryDifference,
-    LogRelation,
     compare_histories,
-    relate,
 )
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.settings import LedgerSettings
@@ -49,11 +47,9 @@ from p2pnode.protocols.replication.messages import (
     VectorKind,
     VectorTotals,
     VersionVector,
-    split_vector,
 )
 from p2pnode.protocols.replication.peer_state import (
     COMPARE_RETRY_S,
-    NEVER,
     HistoryConflict,
     PeerLedgerState,
 )
@@ -66,9 +62,6 @@ FINGERPRINTS_KEPT = 16  # For comparison with peers that are slightly ahead or b
 USUAL_LAG_ROUNDS = 8  # Per author, between two connected nodes. Not tuned.
 NO_FINGERPRINT = (bytes(16), bytes(16))
 IDLE_SUMMARY_S = 1.0  # While training is paused, users are waiting for the nodes to agree.
-SLOW_LINK_BYTES_PER_S = 1000  # A vector is not repeated before such a link could have carried it.
-# Traffic allowed for summaries, and for vectors, as a fraction of a link's entry bytes.
-VECTOR_SHARE = 0.125
 
 
 class AntiEntropy:
@@ -76,9 +69,9 @@ class AntiEntropy:
 
     Args:
         active_authors: Returns the authors whose entries are arriving at a given time.
+        is_idle: Returns True while training is paused. Ledgers are then compared more often.
 
     Attributes:
-        is_idle: True while training is paused. Ledgers are then compared more often.
         diverged: How often a peer reported a different sum for the same ledger.
     """
 
@@ -90,51 +83,30 @@ class AntiEntropy:
         *,
         peer_states: Mapping[PeerId, PeerLedgerState],
         active_authors: Callable[[float], Iterable[PeerId]],
+        is_idle: Callable[[], bool],
     ) -> None:
         self._ledger = ledger
         self._settings = settings
         self._limits = limits
         self._peer_states = peer_states
         self._active_authors = active_authors
+        self._is_idle = is_idle
         self._fingerprints: deque[tuple[bytes, bytes]] = deque(maxlen=FINGERPRINTS_KEPT)
         self._last_divergence: tuple[PeerId, bytes] | None = None  # Peer and ledger digest.
         self._summary: LedgerSummary | None = None
         self._summary_changes = 0  # The value of `Ledger.changes` for which `_summary` is valid.
         self._is_behind = False
         self._interval_s = 0.0
-        self.is_idle = False
         self.diverged = 0
-
-    def on_members_changed(self) -> None:
-        """Compare ledgers again, because other entries may count now."""
-        for state in self._peer_states.values():
-            state.needs_summary = True
-            state.vector_sent_at = NEVER
-
-    def on_history_replaced(self, source: PeerId | None, now: float) -> None:
-        """Meet all peers again, after a rollback or after adopting the checkpoint of `source`."""
-        for peer, state in self._peer_states.items():
-            state.suspend(conflict=None)
-            state.forked.clear()
-            # Request the source's newer entries, however many, instead of another checkpoint.
-            state.is_compared = peer == source
-            state.compare_at = now
-            state.compare_retry_s = COMPARE_RETRY_S
 
     # Timers
 
     def tick(self, turn: Turn) -> None:
         """Send the summaries and version vectors that are due."""
         summary = self._summarize()
-        cost = SUMMARY_BYTES / VECTOR_SHARE
         for state in self._peer_states.values():
             if turn.now >= self._summary_due_at(state, summary):
-                turn.send(state.link.peer, replace(summary, graft=state.needs_graft))
-                state.sent_summary = summary
-                state.summary_sent_at = turn.now
-                state.entry_bytes = max(0.0, state.entry_bytes - cost)
-                state.needs_summary = False
-                state.needs_graft = False
+                state.send_summary(summary, turn)
             if turn.now >= state.compare_at:
                 self._open_comparison(state, turn)
 
@@ -159,7 +131,7 @@ class AntiEntropy:
             self._interval_s = interval_s
             self._summary = None
             for state in self._peer_states.values():
-                state.needs_summary = True
+                state.expire_summary()
 
     def on_fingerprint(self, ledger: bytes, state: bytes) -> None:
         """Record that the sum had hash `state` when the ledger had digest `ledger`."""
@@ -189,45 +161,35 @@ class AntiEntropy:
 
     def _summary_due_at(self, state: PeerLedgerState, summary: LedgerSummary | None) -> float:
         """Return when to send a peer the summary, which is None if it must be recomputed."""
-        if state.needs_summary:
+        if state.sent_summary is None:
             return -math.inf
-        sent = state.sent_summary
-        received = state.received_summary
-        is_current = sent is not None and sent == summary
-        if is_current and received is not None and received.ledger == self._ledger.digest:
+        if state.sent_summary == summary and state.has_ledger(self._ledger.digest):
             return math.inf
         # A summary overtakes the outbox, and so shows the peer that it is behind.
-        if self.is_idle or (state.outbox and self._is_affordable(state, SUMMARY_BYTES)):
+        if self._is_idle() or (state.outbox and state.can_afford(SUMMARY_BYTES)):
             return state.summary_sent_at + max(IDLE_SUMMARY_S, 2 * state.round_trip_s)
-        if self._is_affordable(state, SUMMARY_BYTES) or not state.is_compared:
+        if state.can_afford(SUMMARY_BYTES) or not state.is_compared:
             return state.summary_sent_at + self._limits.summary_s
         return state.summary_sent_at + self._limits.vector_s
-
-    def _is_affordable(self, state: PeerLedgerState, size: float) -> bool:
-        """Return True if the link's batch traffic justifies `size` bytes of anti-entropy."""
-        return state.entry_bytes * VECTOR_SHARE >= size
 
     def on_summary(self, state: PeerLedgerState, summary: LedgerSummary, turn: Turn) -> None:
         """Compare a peer's summary with the ledger, and send a vector if needed."""
         ledger = self._ledger
-        state.received_summary = summary
+        state.on_summary(summary, ledger.digest)
         if summary.graft:
             for log in ledger.live.values():
                 remember(state.eager, log.tag, None, self._limits.ledger_logs_max)
         self._check_divergence(state.link.peer, summary, turn)
         if summary.ledger == ledger.digest:
-            state.agree()
-            state.ahead.clear()
-            state.forked.clear()
             # No version vector will follow to confirm that the peer has this node's entries.
             own_count = ledger.count(ledger.own_log)
-            state.record_count(ledger.tag(ledger.own_log), own_count, own_count, self._limits)
+            state.record_count(ledger.tag(ledger.own_log), own_count, own_count)
         elif (summary.entries, summary.ledger) < (ledger.entries, ledger.digest):
             interval_s = self._limits.vector_s
-            if self.is_idle:
+            if self._is_idle():
                 interval_s = min(interval_s, 2 * max(IDLE_SUMMARY_S, state.round_trip_s))
             is_overdue = turn.now >= state.vector_sent_at + interval_s
-            if is_overdue or self._is_affordable(state, self._vector_bytes):
+            if is_overdue or state.can_afford(self._vector_bytes):
                 self._open_comparison(state, turn)
 
     def _check_divergence(self, peer: PeerId, summary: LedgerSummary, turn: Turn) -> None:
@@ -248,14 +210,8 @@ class AntiEntropy:
         return ROW_BYTES * len(self._ledger.live) + FRAME_OVERHEAD_BYTES
 
     def _open_comparison(self, state: PeerLedgerState, turn: Turn) -> None:
-        state.vector_sent_at = turn.now
-        state.entry_bytes = 0.0
         self._send_complete_vector(state, VectorKind.OPEN, (), turn)
-        if state.is_compared and state.compare_at > turn.now:
-            return  # A routine comparison is not repeated if it gets no answer.
-        transfer_s = 2 * state.round_trip_s + self._vector_bytes / SLOW_LINK_BYTES_PER_S
-        state.compare_at = turn.now + state.compare_retry_s + transfer_s
-        state.compare_retry_s = min(self._limits.vector_s, 2 * state.compare_retry_s)
+        state.on_comparison_opened(self._vector_bytes, turn.now)
 
     def _send_complete_vector(
         self, state: PeerLedgerState, kind: VectorKind, tags: Iterable[bytes], turn: Turn
@@ -267,13 +223,11 @@ class AntiEntropy:
             *self._idle_logs(state),
             *filter(None, map(ledger.find, tags)),
         }
-        state.entries_at_vector = ledger.entries
         totals = VectorTotals(rows=len(logs), entries=ledger.entries, digest=ledger.digest)
         rows = [
             replace(log.row, base=log.count) if log.tag in state.forked else log.row for log in logs
         ]
-        for message in split_vector(rows, kind, totals):
-            turn.send(state.link.peer, message)
+        state.send_vector(rows, kind, turn, totals)
 
     def _idle_logs(self, state: PeerLedgerState) -> list[AuthorLog]:
         """Return the idle logs to list. Only a possible conflict needs to know their authors."""
@@ -287,16 +241,12 @@ class AntiEntropy:
         if not is_complete_kind:
             if self._record_rows(state, vector.rows) and state.is_compared:
                 earliest = max(turn.now, state.vector_sent_at + COMPARE_RETRY_S)
-                state.compare_at = min(state.compare_at, earliest)
+                state.schedule_comparison(min(state.compare_at, earliest))
             return
 
-        if len(state.vector_rows) > self._limits.ledger_logs_max:
-            state.vector_rows = {}
-        state.vector_rows.update({row.tag: row for row in vector.rows})
+        rows = state.collect_rows(vector)
         if vector.totals is None:
             return
-        rows = state.vector_rows
-        state.vector_rows = {}
         # If a part was lost, the missing rows would look like a conflict.
         if len(rows) == vector.totals.rows and state.answer_bucket.take(turn.now):
             self._compare(state, vector.kind, rows, vector.totals, turn)
@@ -320,12 +270,11 @@ class AntiEntropy:
         if self._can_merge(state, difference, turn.now):
             state.agree()
             self._record_rows(state, rows.values())
-            for message in split_vector(self._rows_to_report(state, rows), VectorKind.AGREE):
-                turn.send(state.link.peer, message)
+            state.send_vector(self._rows_to_report(state, rows), VectorKind.AGREE, turn)
             return
 
         if kind is VectorKind.OPEN:
-            self._record_forks(state, rows.values())
+            state.record_forks(self._ledger, rows.values())
         else:
             self._record_conflict(state, difference, turn.now)
             self._record_rows(state, rows.values())
@@ -376,17 +325,17 @@ class AntiEntropy:
         if state.conflict is None and should_yield:
             for other in self._peer_states.values():
                 if other.is_compared:  # It may have what is missing, which saves a checkpoint.
-                    other.compare_at = now
+                    other.schedule_comparison(now)
         since = now if state.conflict is None else state.conflict.since
         confirm_at = since + self._limits.checkpoint_wait_s
         is_confirmed = now >= confirm_at
         state.suspend(HistoryConflict(since, should_yield, is_confirmed, difference.behind.total()))
         if not is_confirmed:
-            state.compare_at = confirm_at
+            state.schedule_comparison(confirm_at)
 
     def _record_rows(self, state: PeerLedgerState, rows: Collection[AuthorSummary]) -> bool:
         """Record what a peer has. Return True if a row suggests that the histories conflict."""
-        may_conflict = self._record_forks(state, rows)
+        may_conflict = state.record_forks(self._ledger, rows)
         for row in rows:
             log = self._ledger.find(row.tag)
             local_count = 0 if log is None else log.count
@@ -395,12 +344,5 @@ class AntiEntropy:
                 if len(state.bases) < self._limits.ledger_logs_max:
                     state.bases[row.tag] = row.base
             elif state.conflict is None:
-                state.record_count(row.tag, row.count, local_count, self._limits)
+                state.record_count(row.tag, row.count, local_count)
         return may_conflict
-
-    def _record_forks(self, state: PeerLedgerState, rows: Collection[AuthorSummary]) -> bool:
-        """Record which of these logs the peer has another branch of. Return True if any."""
-        forked = {row.tag for row in rows if relate(self._ledger, row) is LogRelation.FORKED}
-        state.forked -= {row.tag for row in rows}
-        state.forked |= forked
-        return bool(forked)

@@ -31,7 +31,6 @@ from p2pnode.protocols.replication.messages import (
     VectorKind,
     batch_bytes,
     split_into_frames,
-    split_vector,
 )
 from p2pnode.protocols.replication.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.wire.entries import SignedBatch
@@ -94,9 +93,9 @@ class Broadcast:
         """Record a received batch, and prune its sender if it pushed a duplicate."""
         tag = self._ledger.tag(batch.log)
         local_count = self._ledger.count(batch.log)
-        state.entry_bytes += batch_bytes(batch)
+        state.record_traffic(batch_bytes(batch))
         if state.conflict is None:
-            state.record_count(tag, batch.end, local_count, self._limits)
+            state.record_count(tag, batch.end, local_count)
         if kind is not BatchesKind.PUSH:
             return
 
@@ -123,15 +122,14 @@ class Broadcast:
 
     def _send_prunes(self, state: PeerLedgerState, turn: Turn) -> None:
         tags = tuple(state.to_prune)
-        state.to_prune = {}
+        state.to_prune.clear()
         for start in range(0, len(tags), ASK_ITEMS_MAX):
             turn.send(state.link.peer, Prune(tags[start : start + ASK_ITEMS_MAX]))
 
     def _announce(self, state: PeerLedgerState, turn: Turn) -> None:
         rows = [log.row for log in map(self._ledger.find, state.to_announce) if log is not None]
-        state.to_announce = {}
-        for message in split_vector(rows, VectorKind.UPDATE):
-            turn.send(state.link.peer, message)
+        state.to_announce.clear()
+        state.send_vector(rows, VectorKind.UPDATE, turn)
 
     def _push(self, state: PeerLedgerState, turn: Turn) -> None:
         """Push what fits in the congestion window. Other peers may deliver the rest meanwhile."""
@@ -148,9 +146,7 @@ class Broadcast:
         if is_waiting and not state.window.count_sendable([batch_bytes(head)]):
             return
         batches = [batch for batch in state.outbox if self._lacks(state, batch)]
-        count = state.window.count_sendable(map(batch_bytes, batches))
-        state.outbox = batches[count : count + self._limits.waiting_batches_max]
-        for group in split_into_frames(batches[:count], self._limits):
+        for group in split_into_frames(state.take_sendable(batches), self._limits):
             if not state.push_bucket.take(turn.now):
                 break
             self.send_batches(state, SignedBatches(group, BatchesKind.PUSH), turn)
@@ -164,12 +160,12 @@ class Broadcast:
         """Send batches to a peer, and record that it has them."""
         turn.send(state.link.peer, message)
         size = BATCHES_HEADER_BYTES + FRAME_OVERHEAD_BYTES + sum(map(batch_bytes, message.batches))
-        state.entry_bytes += size
+        state.record_traffic(size)
         state.window.on_sent(size)
         for batch in message.batches:
             tag = self._ledger.tag(batch.log)
             local_count = self._ledger.count(batch.log)
-            state.record_count(tag, batch.end, local_count, self._limits)
+            state.record_count(tag, batch.end, local_count)
 
     def has_parent(self, log: LogId) -> bool:
         """Return True if a peer pushes this log to this node."""
@@ -195,5 +191,4 @@ class Broadcast:
                 candidates[index % len(candidates)].orphans[tag] = None
                 continue
             for state in self._peer_states.values():
-                state.needs_summary = True
-                state.needs_graft = True
+                state.expire_summary(graft=True)

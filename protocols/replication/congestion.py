@@ -87,10 +87,14 @@ class CongestionWindow:
         for size in sizes:
             available -= size
             if available < 0 and (count or self._in_flight):
-                self.was_blocked = True
+                self.on_blocked()
                 break
             count += 1
         return count
+
+    def on_blocked(self) -> None:
+        """Record that a batch has to wait, so that the next pong may widen the window."""
+        self.was_blocked = True
 
     def on_sent(self, size: int) -> None:
         """Record that `size` more bytes are in flight."""

@@ -15,7 +15,7 @@ If a frame is lost, the request times out and is repeated, preferably to another
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from statistics import median_low
 
 from p2pnode.protocols.api.turn import Turn
@@ -32,17 +32,12 @@ from p2pnode.protocols.replication.messages import (
     WantedRange,
     batch_bytes,
     split_into_frames,
-    split_vector,
 )
 from p2pnode.protocols.replication.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits, remember
 
-MAX_TIMEOUT_DOUBLINGS = 2
-TIMEOUT_S_MAX = 20.0  # Enough for a 12 kB frame at 10 kbit/s, or a large batch at 50.
-FRAME_GROWTH_MAX = 4.0  # The time of a much smaller frame is mostly latency. Not tuned.
-FRAME_TIME_DECAY = 0.9  # Decay of the slowest frame time, per frame.
 # How long a push may lag behind another peer's announcement, in addition to two round trips. Not
 # tuned.
 IN_FLIGHT_S = 0.1
@@ -55,8 +50,8 @@ ANSWER_S = 8.0
 class RangeRepair:
     """Fills gaps in the ledger by requesting ranges of entries from active peers.
 
-    Attributes:
-        is_idle: True while training is paused. Entries are then requested sooner.
+    Args:
+        is_idle: Returns True while training is paused. Entries are then requested sooner.
     """
 
     def __init__(
@@ -65,13 +60,13 @@ class RangeRepair:
         limits: Limits,
         peer_states: Mapping[PeerId, PeerLedgerState],
         broadcast: Broadcast,
+        is_idle: Callable[[], bool],
     ) -> None:
         self._ledger = ledger
         self._limits = limits
         self._peer_states = peer_states
         self._broadcast = broadcast
-        self.is_idle = False
-        self._sources: dict[bytes, PeerId] = {}  # The peer from which each log is requested.
+        self._is_idle = is_idle
         # For each log, the local count and the time since which more is known to exist.
         self._missing_since: dict[bytes, tuple[int, float]] = {}
 
@@ -80,38 +75,20 @@ class RangeRepair:
     def request_missing(self, turn: Turn) -> None:
         """Send a request to each peer that has missing entries and no outstanding request."""
         for state in self._peer_states.values():
-            if state.requested or turn.now < state.next_request_at or not state.has_more:
+            if state.request.logs or turn.now < state.request.next_at or not state.has_more:
                 continue
-            wanted, state.next_request_at = self._select_logs(state, turn.now)
+            wanted, retry_at = self._select_logs(state, turn.now)
             if not wanted:
-                continue
-            if state.request_bucket.take(turn.now):
-                self._send_request(state, wanted, turn)
-            else:
-                state.next_request_at = turn.now + 1.0 / state.request_bucket.per_s
-
-    def _send_request(self, state: PeerLedgerState, wanted: dict[bytes, int], turn: Turn) -> None:
-        state.requested = wanted
-        state.answer_had_news = False
-        state.free_frames = self._limits.answer_frames_max
-        if state.last_frame_at == NEVER:
-            state.last_frame_at = turn.now
-        state.request_deadline = turn.now + self._timeout_s(state)
-        self._sources.update(dict.fromkeys(wanted, state.link.peer))
-        ranges = tuple(self._wanted_range(tag, count) for tag, count in wanted.items())
-        turn.send(state.link.peer, BatchRequest(ranges))
+                state.request.postpone(retry_at)
+            elif state.request.start(wanted, turn.now, state.round_trip_s):
+                ranges = tuple(self._wanted_range(tag, count) for tag, count in wanted.items())
+                turn.send(state.link.peer, BatchRequest(ranges))
 
     def _wanted_range(self, tag: bytes, local_count: int) -> WantedRange:
         """Return the range to request. It ends where batches that arrived early begin."""
         log = self._ledger.resolve(tag)
         end = None if log is None else self._ledger.next_early_position(log)
         return WantedRange(tag, local_count, COUNT_MAX if end is None else end)
-
-    def _timeout_s(self, state: PeerLedgerState) -> float:
-        """Return how long to wait for the next frame of an answer, with exponential backoff."""
-        by_round_trip_s = self._limits.ask_patience_s + 2 * state.round_trip_s
-        timeout_s = max(by_round_trip_s, 2 * state.slowest_frame_s)
-        return min(TIMEOUT_S_MAX, timeout_s * 2.0**state.timeouts)
 
     def _select_logs(self, state: PeerLedgerState, now: float) -> tuple[dict[bytes, int], float]:
         """Return the logs to request from a peer with their local counts, and when to try next."""
@@ -122,15 +99,16 @@ class RangeRepair:
                 break
             if tag not in state.orphans and not self.is_missing(state, tag):
                 state.ahead.pop(tag, None)
-            elif tag not in self._sources and self._is_source(state, tag):
+            elif not self._is_requested(tag) and self._is_source(state, tag):
                 due_at = self._first_missed_at(tag, now) + self._push_wait_s(state, tag)
                 if due_at > now:
                     retry_at = min(retry_at, due_at)
                 else:
                     wanted[tag] = self._local_count(tag)
-        if wanted or retry_at == math.inf:
-            return wanted, NEVER
-        return wanted, retry_at
+        return wanted, NEVER if retry_at == math.inf else retry_at
+
+    def _is_requested(self, tag: bytes) -> bool:
+        return any(tag in state.request.logs for state in self._peer_states.values())
 
     def _is_source(self, state: PeerLedgerState, tag: bytes) -> bool:
         """Return True if this is the peer to ask for a log: its author, or one chosen by the
@@ -142,7 +120,7 @@ class RangeRepair:
             other
             for other in self._peer_states.values()
             if other.is_compared
-            and not other.timeouts
+            and not other.request.timeouts
             and tag in other.ahead
             and self.is_missing(other, tag)
         ]
@@ -176,7 +154,7 @@ class RangeRepair:
             return 0.0 if author_of(log.id) == state.link.peer else SOURCE_WAIT_S
         if self._ledger.next_early_position(log.id) is not None:
             return 0.0  # The push has skipped the missing entries.
-        round_trips = 1 if self.is_idle else 2
+        round_trips = 1 if self._is_idle() else 2
         return IN_FLIGHT_S + round_trips * state.round_trip_s
 
     def is_missing(self, state: PeerLedgerState, tag: bytes) -> bool:
@@ -216,23 +194,9 @@ class RangeRepair:
         self, state: PeerLedgerState, message: SignedBatches, now: float, *, has_news: bool
     ) -> None:
         """Process one frame of an answer, after its batches have been added to the ledger."""
-        if state.last_frame_at != NEVER:
-            # After a timeout, the time until the first frame may include a lost request.
-            is_ambiguous = state.timeouts and not state.is_answering
-            elapsed_s = 0.0 if is_ambiguous else now - state.last_frame_at
-            # The next answer may have larger frames.
-            if message.kind is BatchesKind.FULL and not state.timeouts:
-                size = BATCHES_HEADER_BYTES + sum(map(batch_bytes, message.batches))
-                elapsed_s *= min(FRAME_GROWTH_MAX, max(1, self._limits.frame_bytes_max / size))
-            state.slowest_frame_s = max(elapsed_s, FRAME_TIME_DECAY * state.slowest_frame_s)
-            state.last_frame_at = now
-        state.is_answering = message.kind is BatchesKind.ANSWER
-        if not state.requested:
+        state.request.on_frame(message, now, state.round_trip_s, has_news=has_news)
+        if not state.request.logs:
             return
-        state.answer_had_news |= has_news
-        state.timeouts = 0
-        # An answer that exceeds its frame limit gets no more time.
-        state.request_deadline = now + self._timeout_s(state) if state.free_frames else now
         for batch in message.batches:
             tag = self._ledger.tag(batch.log)
             self._mark_missing(tag, self._local_count(tag), NEVER)  # Request the rest at once.
@@ -248,46 +212,35 @@ class RangeRepair:
             return False
         last = message.batches[-1]
         tag = self._ledger.tag(last.log)
-        return last.end <= state.requested.get(tag, COUNT_MAX)
+        return last.end <= state.request.logs.get(tag, COUNT_MAX)
 
     def _finish_request(self, state: PeerLedgerState, *, is_complete: bool) -> None:
         """End a request, and forget the peer's claims that its answer did not confirm."""
-        state.last_frame_at = NEVER
-        is_exhausted = is_complete or not state.answer_had_news
-        for tag, old_count in state.requested.items():
+        is_exhausted = is_complete or not state.request.had_news
+        for tag, old_count in state.request.logs.items():
             state.orphans.pop(tag, None)
             if self._local_count(tag) == old_count and is_exhausted:
                 state.ahead.pop(tag, None)
                 if tag in state.counts:
                     state.counts[tag] = min(state.counts[tag], old_count)
-        self.abandon_request(state)
+        state.request.finish()
 
     def tick(self, turn: Turn) -> None:
         """Time out overdue answers, and send any requests that are due."""
         for state in self._peer_states.values():
-            if state.requested and turn.now >= state.request_deadline:
-                self.abandon_request(state)
-                state.timeouts = min(state.timeouts + 1, MAX_TIMEOUT_DOUBLINGS)
-                state.next_request_at = turn.now
-                if len(self._peer_states) > 1:  # Let another peer go first.
-                    state.next_request_at += self._limits.ask_patience_s / 4
+            if state.request.logs and turn.now >= state.request.deadline:
+                state.request.time_out(turn.now, has_other_peers=len(self._peer_states) > 1)
         self.request_missing(turn)
-
-    def abandon_request(self, state: PeerLedgerState) -> None:
-        """Cancel the outstanding request to a peer, so that its logs can be requested elsewhere."""
-        for tag in state.requested:
-            self._sources.pop(tag, None)
-        state.requested = {}
 
     @property
     def deadline(self) -> float:
         """The time at which `tick` next has work to do."""
         times = [math.inf]
         for state in self._peer_states.values():
-            if state.requested:
-                times.append(state.request_deadline)
-            elif state.has_more and state.next_request_at != NEVER:
-                times.append(state.next_request_at)
+            if state.request.logs:
+                times.append(state.request.deadline)
+            elif state.has_more and state.request.next_at != NEVER:
+                times.append(state.request.next_at)
         return min(times)
 
     # Peers' requests
@@ -322,8 +275,7 @@ class RangeRepair:
                 state.eager.pop(tag, None)
                 state.announced.pop(tag, None)
         if compacted:  # These rows show the peer that it needs a checkpoint.
-            for message in split_vector(compacted.values(), VectorKind.UPDATE):
-                turn.send(state.link.peer, message)
+            state.send_vector(compacted.values(), VectorKind.UPDATE, turn)
         self._send_answer(state, batches, turn, is_truncated=bool(unfinished))
 
     def _answer_bytes_max(self, state: PeerLedgerState) -> int:
@@ -337,7 +289,8 @@ class RangeRepair:
     def _send_answer(
         self, state: PeerLedgerState, batches: list[SignedBatch], turn: Turn, *, is_truncated: bool
     ) -> None:
-        state.window.was_blocked |= is_truncated
+        if is_truncated:
+            state.window.on_blocked()
         frames = list(split_into_frames(batches, self._limits))[: self._limits.answer_frames_max]
         last_frame = frames.pop() if frames else ()
         for frame in frames:

@@ -58,6 +58,7 @@ class Replicator:
 
     Args:
         active_authors: See `AntiEntropy`.
+        is_idle: Returns True while this node adds no entries. It then compares and repairs sooner.
         on_job: See `Adoption`.
 
     Attributes:
@@ -72,6 +73,7 @@ class Replicator:
         limits: Limits,
         *,
         active_authors: Callable[[float], Iterable[PeerId]],
+        is_idle: Callable[[], bool],
         on_job: Callable[[Turn], None],
     ) -> None:
         self.ledger = ledger
@@ -79,9 +81,14 @@ class Replicator:
         self.checkpoints = CheckpointServer(ledger, context, limits)
         self.publisher = Publisher(ledger, context.identity, settings, context.now)
         self.broadcast = Broadcast(ledger, limits, self.peer_states)
-        self.repair = RangeRepair(ledger, limits, self.peer_states, self.broadcast)
+        self.repair = RangeRepair(ledger, limits, self.peer_states, self.broadcast, is_idle)
         self.anti_entropy = AntiEntropy(
-            ledger, settings, limits, peer_states=self.peer_states, active_authors=active_authors
+            ledger,
+            settings,
+            limits,
+            peer_states=self.peer_states,
+            active_authors=active_authors,
+            is_idle=is_idle,
         )
         self.adoption = Adoption(
             ledger,
@@ -136,11 +143,7 @@ class Replicator:
             return True  # The peer accepts no entries.
         log = self.ledger.own_log
         is_sent = state.counts.get(self.ledger.tag(log), 0) >= self.ledger.count(log)
-        return self._has_same_ledger(state) or (is_sent and state.window.is_empty)
-
-    def _has_same_ledger(self, state: PeerLedgerState) -> bool:
-        summary = state.received_summary
-        return summary is not None and summary.ledger == self.ledger.digest
+        return state.has_ledger(self.ledger.digest) or (is_sent and state.window.is_empty)
 
     # Peers
 
@@ -150,7 +153,7 @@ class Replicator:
         if link.peer in self.peer_states:
             return
         self._events.append(PeerJoined())
-        state = PeerLedgerState.create(link, self._limits, turn.now)
+        state = PeerLedgerState(link, self._limits, turn.now)
         self.peer_states[link.peer] = state
         self.broadcast.push_own_log(state)
         self.adoption.step(turn)
@@ -166,7 +169,6 @@ class Replicator:
             if self._context.active.get(peer) is not state.link:
                 del self.peer_states[peer]
                 self.broadcast.on_peer_lost(state)
-                self.repair.abandon_request(state)
                 self._keep_history()
                 was_exchanging = state.is_compared and peer in self._context.members
                 if was_exchanging and not (state.link.overlay.has_said_bye or self.has_agreed):
@@ -213,9 +215,8 @@ class Replicator:
 
     def _on_batches(self, state: PeerLedgerState, message: SignedBatches, turn: Turn) -> None:
         is_answer = message.kind is not BatchesKind.PUSH
-        if is_answer and state.free_frames:
-            state.free_frames -= 1
-        elif not state.receive_bucket.take(turn.now):
+        is_free = is_answer and state.request.take_free_frame()
+        if not is_free and not state.receive_bucket.take(turn.now):
             reason = f"more than {state.receive_bucket.per_s:g} frames of batches a second"
             raise RemoteError(reason, PENALTY_FLOOD, code=Violation.FLOOD)
         pace = self._context.model.pace
@@ -260,15 +261,11 @@ class Replicator:
 
     def _on_history_replaced(self, event: HistoryReplaced, now: float) -> None:
         self.checkpoints.forget_requests()
-        self.anti_entropy.on_history_replaced(event.source, now)
+        for peer, state in self.peer_states.items():
+            state.on_history_replaced(now, is_source=peer == event.source)
         self._events.append(event)
 
     # Progress
-
-    def set_idle(self, *, is_idle: bool) -> None:
-        """While this node adds no entries, it compares and repairs sooner."""
-        self.anti_entropy.is_idle = is_idle
-        self.repair.is_idle = is_idle
 
     def time_out(self, turn: Turn) -> None:
         """Give up on lost peers and on overdue answers."""
@@ -289,7 +286,8 @@ class Replicator:
         if self._context.members.changes != self._roster_changes:
             self._roster_changes = self._context.members.changes
             ledger.apply_membership()
-            self.anti_entropy.on_members_changed()
+            for state in self.peer_states.values():
+                state.on_members_changed()
         self.adoption.step(turn)
         # A checkpoint can hold only signed entries, and adopting one discards unsigned entries.
         self._publish(turn.now, flush=flush or self.adoption.has_job or ledger.is_superseded)

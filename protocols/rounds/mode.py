@@ -99,6 +99,7 @@ class LedgerMode(LearningMode):
             settings,
             limits,
             active_authors=participants.active,
+            is_idle=self._is_idle,
             on_job=self._advance,
         )
         self.rounds = Rounds(
@@ -194,6 +195,9 @@ class LedgerMode(LearningMode):
             return self._now
         return min(self.jobs.deadline, self.replicator.deadline, self.rounds.deadline)
 
+    def _is_idle(self) -> bool:
+        return self.rounds.is_paused or self.rounds.is_finishing
+
     def _advance(self, turn: Turn) -> None:
         """Do all work that the last event has made possible."""
         replicator = self.replicator
@@ -204,7 +208,6 @@ class LedgerMode(LearningMode):
         self._pass_on_events(turn.now)
         rounds.follow_model(turn.now, is_training=self.jobs.is_training)
 
-        replicator.set_idle(is_idle=rounds.is_paused or rounds.is_finishing)
         replicator.advance(
             turn,
             flush=rounds.is_paused,
