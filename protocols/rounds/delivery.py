@@ -79,9 +79,8 @@ class Delivery:
     """Applies the rules in the module docstring. Call `update` after each event.
 
     Attributes:
-        allowed_bytes_per_s: What the user's rate limits and data cap allow in each direction.
         update_bytes: The result of `wire_bytes`.
-        limit_interval_s: The time in which those limits allow one update of every author.
+        limit_interval_s: The time in which the user's limits allow one update of every author.
         stated_interval_s: For this node's next header.
         interval_s: The time between two updates to which this node keeps.
     """
@@ -93,7 +92,6 @@ class Delivery:
         limits: Limits,
         peer_states: Mapping[PeerId, PeerLedgerState],
     ) -> None:
-        self.allowed_bytes_per_s = math.inf
         self.update_bytes = wire_bytes(code)
         self.limit_interval_s = 0.0
         self.stated_interval_s = 0.0
@@ -134,11 +132,16 @@ class Delivery:
                 self._delivered = fragment
         self._undelivered = [fragment for fragment in self._undelivered if fragment.awaited]
 
-    def choose_intervals(self, peers: Sequence[PeerId], *, is_planned: bool) -> None:
-        """Set the three intervals, given the other authors that are active."""
+    def choose_intervals(
+        self, peers: Sequence[PeerId], allowed_bytes_per_s: float, *, is_planned: bool
+    ) -> None:
+        """Set the three intervals, given the other authors that are active.
+
+        `allowed_bytes_per_s` is what the user's rate limits and data cap allow in each direction.
+        """
         neighbors = [state.interval_s for state in self._peer_states.values()]
         round_bytes = OVERHEAD_FACTOR * (1 + len(peers)) * self.update_bytes if neighbors else 0
-        self.limit_interval_s = _rounded(round_bytes / max(1.0, self.allowed_bytes_per_s))
+        self.limit_interval_s = _rounded(round_bytes / max(1.0, allowed_bytes_per_s))
         fragments = () if is_planned else (self._delivered, *self._undelivered)
         ages = (fragment.age_s / fragment.fraction for fragment in fragments)
         self.stated_interval_s = _rounded(max([self.limit_interval_s, *neighbors, *ages]))

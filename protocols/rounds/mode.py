@@ -122,10 +122,10 @@ class LedgerMode(LearningMode):
                 self.jobs.on_trained(event, turn.now)
                 replicator.publisher.append(event.codes, turn.now)
                 if event.verdict is not None:
-                    self._on_verdict(event.verdict, turn)
+                    self.rounds.on_verdict(event.verdict, turn)
             case Applied(verdict):
                 self.jobs.on_applied()
-                self._on_verdict(verdict, turn)
+                self.rounds.on_verdict(verdict, turn)
             case Fingerprinted(state):
                 self.jobs.on_fingerprinted(state, turn.now)
             case SaveRequested():
@@ -138,17 +138,13 @@ class LedgerMode(LearningMode):
                 replicator.adoption.on_inspected(event, turn, guards_model=guards_model)
             case Adopted():
                 if replicator.on_adopted(self.jobs.finish(Adopt), event, turn):
-                    self._on_verdict(event.verdict, turn)
+                    self.rounds.on_verdict(event.verdict, turn)
             case RolledBack():
                 replicator.on_rolled_back(turn)
-                self.rounds.verdict = Verdict.GOOD
+                self.rounds.on_local_event(event)
             case _:
                 self.rounds.on_local_event(event)
         self._advance(turn)
-
-    def _on_verdict(self, verdict: Verdict, turn: Turn) -> None:
-        self.rounds.verdict = verdict
-        self.replicator.adoption.on_verdict(verdict, turn)
 
     def leave(self, turn: Turn) -> None:
         """Publish and store the remaining entries."""

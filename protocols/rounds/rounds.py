@@ -25,6 +25,7 @@ from p2pnode.protocols.api.events import (
     ModelImproving,
     Pause,
     PauseReason,
+    RolledBack,
 )
 from p2pnode.protocols.api.jobs import (
     PooledStatistics,
@@ -110,6 +111,8 @@ class Rounds:
         self._pause_reason: PauseReason | None = None
         self._guards_from = math.inf
         self._is_blocked = False
+        self._is_improving = False
+        self._allowed_bytes_per_s = math.inf
         self._setup_check = model.setup_check
         self._now = now
         self._peers: tuple[PeerId, ...] = ()  # Of the latest terms.
@@ -143,13 +146,20 @@ class Rounds:
         present = set(self.participants.peers(now)).difference(self.pace.absent)
         self._peers = tuple(sorted({*present, *self.pace.partners}))
         if self.delivery is not None:
-            self.delivery.choose_intervals(self._peers, is_planned=bool(self.pace.plan))
+            self.delivery.choose_intervals(
+                self._peers, self._allowed_bytes_per_s, is_planned=bool(self.pace.plan)
+            )
             self.participants.interval_s = self.delivery.interval_s
 
     def _compute_s(self, now: float) -> float:
         if self.delivery is None:
             return 0.0
         return self.delivery.compute_s(now, is_planned=bool(self.pace.plan))
+
+    @property
+    def _next_round_at(self) -> float:
+        is_planned = bool(self.pace.plan)
+        return self._schedule.next_round_at(is_improving=self._is_improving, is_planned=is_planned)
 
     @property
     def _may_train(self) -> bool:
@@ -185,7 +195,7 @@ class Rounds:
         if not self._settings.is_loop:
             return
         terms = replace(self._terms(turn.now), is_on_hold=is_on_hold)
-        if not self._is_in_round and turn.now < self._schedule.next_round_at:
+        if not self._is_in_round and turn.now < self._next_round_at:
             terms = replace(terms, compute_s=math.inf)
         self.expects_entries |= terms.count > 0
         if terms != self._stated:
@@ -197,11 +207,7 @@ class Rounds:
         """The time at which the terms change, unless an event comes first."""
         times = [self.throttle.deadline]
         if self._settings.is_loop and self.delivery is not None:
-            ends = (
-                self.delivery.ready_at,
-                self._schedule.next_round_at,
-                self.throttle.withholds_until,
-            )
+            ends = (self.delivery.ready_at, self._next_round_at, self.throttle.withholds_until)
             times += [end for end in ends if end > self._now]
         return min(times)
 
@@ -217,7 +223,7 @@ class Rounds:
             return self._now
         if self.is_finishing:
             return self._schedule.earliest_round_at
-        return self._schedule.next_round_at
+        return self._next_round_at
 
     def start(self, now: float) -> TakeSteps:
         """Return the job for those steps."""
@@ -261,9 +267,16 @@ class Rounds:
             case Finish():
                 self.is_finishing = True
             case ModelImproving(is_improving):
-                self._schedule.is_improving = is_improving
-            case BandwidthAllowed(bytes_per_s) if self.delivery is not None:
-                self.delivery.allowed_bytes_per_s = bytes_per_s
+                self._is_improving = is_improving
+            case BandwidthAllowed(bytes_per_s):
+                self._allowed_bytes_per_s = bytes_per_s
+            case RolledBack():
+                self.verdict = Verdict.GOOD
+
+    def on_verdict(self, verdict: Verdict, turn: Turn) -> None:
+        """Record the trainer's opinion of the shared model, which may end a probation."""
+        self.verdict = verdict
+        self._replicator.adoption.on_verdict(verdict, turn)
 
     def on_replication_event(self, event: ReplicationEvent, now: float) -> None:
         """Record who publishes, and whether this node is connected."""
@@ -292,7 +305,6 @@ class Rounds:
         self._setup_check = self._model.setup_check
         self.pace = self._model.pace
         self.statistics = self._model.statistics
-        self._schedule.is_planned = bool(self.pace.plan)
         self.is_finishing |= self.pace.is_finishing
         self._follow_pause(now)
         is_resting = self.pace.is_ending and self.is_paused
@@ -323,7 +335,8 @@ class Rounds:
                 is_behind=self.throttle.is_behind, interval_s=self.delivery.limit_interval_s
             )
         self._is_blocked = self.throttle.should_block() or self._model.is_held
-        self._schedule.update_credit(turn.now)
+        if self._is_improving:
+            self._schedule.update_credit(turn.now)
 
     # The model of a node that takes no steps
 

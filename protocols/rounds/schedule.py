@@ -22,8 +22,6 @@ class RoundSchedule:
     """The start times of one node's rounds.
 
     Attributes:
-        is_improving: True while the model improves, which allows early rounds.
-        is_planned: True if this node has a plan.
         earliest_round_at: The time at which the peers' rate limits allow the next round.
     """
 
@@ -33,18 +31,15 @@ class RoundSchedule:
         self._settings = settings
         self._limits = limits
         self._participants = participants
-        self.is_improving = False
-        self.is_planned = False
         self.earliest_round_at = now
         self._regular_start_at = now
         self._credit = MAX_CREDIT
         self._credited_at = now
         self._awaited: list[PeerId] = []  # Authors that may not have published since then.
 
-    @property
-    def next_round_at(self) -> float:
-        """The earliest time at which the next round may start."""
-        if self.is_improving and (self._credit > 0 or self.is_planned):
+    def next_round_at(self, *, is_improving: bool, is_planned: bool) -> float:
+        """Return when the next round may start. It may be early while the model improves."""
+        if is_improving and (self._credit > 0 or is_planned):
             return self.earliest_round_at
         return self._regular_start_at
 
@@ -58,8 +53,6 @@ class RoundSchedule:
 
     def update_credit(self, now: float) -> None:
         """Earn a credit if all active authors have published since the last one."""
-        if not self.is_improving:
-            return
         while self._awaited:
             author = self._awaited[-1]
             has_published = self._participants.has_published(author, after=self._credited_at)
