@@ -6,15 +6,12 @@ the current aggregator has failed, or if no peer announces any round after it st
 
 from __future__ import annotations
 
-import math
-
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.modest.follower import EnterRound
 from p2pnode.protocols.modest.local_model import RoundModel
 from p2pnode.protocols.modest.messages import (
     ATTEMPTS_MAX,
-    BEAT_S,
     BRANCH_TAG_BYTES,
     Contribution,
     Round,
@@ -72,7 +69,7 @@ class Aggregator:
         """Start round 1 from the local model."""
         base = self._local.published or self._local.publish(turn)
         share = first_share(self._settings.trainers)
-        self._start(None, base, turn, number=1, attempt=0, share=share)
+        self._start(None, base, turn, share=share)
 
     def start_next_round(self, state: RoundState, turn: Turn) -> None:
         """Start the next round if it is this node's turn. Fetch the last result first if needed."""
@@ -82,16 +79,16 @@ class Aggregator:
         if result is None:
             self._routes.request_model(state, state.result, turn)
         else:
-            self._advance(state, result, turn, same_branch=True)
+            self._start(state, result, turn, share=state.next_share, same_branch=True)
 
     def take_over(self, state: RoundState, turn: Turn) -> None:
         """Replace a failed aggregator, starting from the newest model that is available."""
         result = None if state.result is None else self._cache.get(state.result)
         base = self._cache.get(state.round.base)
         if result is not None:
-            self._advance(state, result, turn, same_branch=False)
+            self._start(state, result, turn, share=state.next_share)
         elif base is not None:
-            self._restart(state, base, turn, share=state.round.share)
+            self._start(state, base, turn, share=state.round.share, is_restart=True)
         elif state.round.base not in state.requesters:  # An idle node has not requested it yet.
             self._routes.request_model(state, state.round.base, turn)
             state.restart_timeouts(turn.now)
@@ -102,16 +99,17 @@ class Aggregator:
     def restart_from_local_model(self, state: RoundState, turn: Turn) -> None:
         """Restart a round whose base model and result are both unavailable."""
         self.needs_restart = False
-        self._restart(state, self._local.publish(turn), turn, share=state.round.share)
+        self._start(
+            state, self._local.publish(turn), turn, share=state.round.share, is_restart=True
+        )
 
     def _widen_if_needed(self, state: RoundState, turn: Turn) -> bool:
         """Restart the round with a larger share and return True, if too few members joined.
 
         Models that are already in training still count.
         """
-        if state.is_join_closed or state.result is not None or turn.now < state.join_deadline:
+        if not state.close_join_if_due(turn.now):
             return False
-        state.is_join_closed = True
         target = self._settings.trainers
         joined = len(state.trainers) + 1
         has_enough = joined >= min(target, max(2, target / 2))
@@ -121,40 +119,8 @@ class Aggregator:
         if base is not None:
             factor = min(MAX_WIDENING_FACTOR, max(2, target // joined))
             share = min(NUM_POSITIONS, state.round.share * factor)
-            self._restart(state, base, turn, share=share, same_branch=True)
+            self._start(state, base, turn, share=share, is_restart=True, same_branch=True)
         return True
-
-    def _advance(
-        self, state: RoundState, result: CachedModel, turn: Turn, *, same_branch: bool
-    ) -> None:
-        self._start(
-            state,
-            result,
-            turn,
-            number=state.round.number + 1,
-            attempt=0,
-            share=state.next_share,
-            same_branch=same_branch,
-        )
-
-    def _restart(
-        self,
-        state: RoundState,
-        base: CachedModel,
-        turn: Turn,
-        *,
-        share: int,
-        same_branch: bool = False,
-    ) -> None:
-        self._start(
-            state,
-            base,
-            turn,
-            number=state.round.number,
-            attempt=state.round.attempt + 1,
-            share=share,
-            same_branch=same_branch,
-        )
 
     def _start(
         self,
@@ -162,18 +128,23 @@ class Aggregator:
         base: CachedModel,
         turn: Turn,
         *,
-        number: int,
-        attempt: int,
         share: int,
+        is_restart: bool = False,
         same_branch: bool = False,
     ) -> None:
-        """Sign and enter a round. It starts a new branch unless the last aggregator is alive."""
+        """Sign and enter a round: the next, or with `is_restart` another attempt at `previous`.
+
+        It starts a new branch unless the last aggregator is alive.
+        """
         history = () if previous is None else previous.round.branches
         branch_tag = None
         if not same_branch:
             bits = self._context.randomness.getrandbits(8 * BRANCH_TAG_BYTES)
             branch_tag = bits.to_bytes(BRANCH_TAG_BYTES)
-        if attempt > ATTEMPTS_MAX:
+        number = 0 if previous is None else previous.round.number
+        if previous is not None and is_restart and previous.round.attempt < ATTEMPTS_MAX:
+            attempt = previous.round.attempt + 1
+        else:
             number += 1
             attempt = 0
         number %= ROUND_MODULUS
@@ -207,12 +178,8 @@ class Aggregator:
         """Publish the result, or step down if the merge was rejected and `inputs` is empty."""
         if inputs:
             self._publish_result(state, inputs, turn)
-            return
-        # A trainer takes over when the heartbeats stop. This node waits as long as the others.
-        state.is_aggregator = False
-        state.next_heartbeat_at = math.inf
-        state.last_heartbeat_at = turn.now
-        state.last_progress_at = turn.now
+        else:
+            state.step_down(turn.now)
 
     @property
     def _target_models(self) -> int:
@@ -226,30 +193,27 @@ class Aggregator:
         self, state: RoundState, inputs: tuple[Contribution, ...], turn: Turn
     ) -> None:
         self.rounds_aggregated += 1
-        state.inputs = inputs
-        state.result = self._local.publish(turn).offer.digest
+        result = self._local.publish(turn).offer.digest
         joined = 1 + min(len(state.trainers), 1 + MAX_JOINS_PER_MODEL * len(inputs))
-        state.next_share = next_share(state.round.share, joined, self._settings.trainers)
+        share = next_share(state.round.share, joined, self._settings.trainers)
+        state.record_result(result, inputs, share)
         # This node starts the next round only if no successor does.
         delay_s = len(inputs) * self._timing.successor_timeout_s(state)
-        state.lead_at = self._timing.next_round_at(turn.now) + delay_s
+        state.schedule_lead(self._timing.next_round_at(turn.now) + delay_s)
         self._send_heartbeat(state, inputs, turn)
 
     def _send_heartbeat(
         self, state: RoundState, inputs: tuple[Contribution, ...], turn: Turn
     ) -> None:
-        state.heartbeat_sequence += 1
-        state.next_heartbeat_at = turn.now + BEAT_S
         heartbeat = RoundHeartbeat(
             round=state.id,
-            sequence=state.heartbeat_sequence,
+            sequence=state.heartbeat_sequence + 1,
             result=state.result or b"",
             share=state.next_share,
             inputs=inputs,
         )
         signed = sign_heartbeat(self._context.identity, self._context.scope, heartbeat)
-        if inputs == state.inputs:
-            state.heartbeat = signed
+        state.on_heartbeat_sent(heartbeat, signed, turn.now)
         for child in state.children:
             self._routes.send(child, signed, turn)
 

@@ -136,24 +136,18 @@ class Follower:
             return
         self._verify(signed, state.round.aggregator)
 
-        self._routes.on_new_heartbeat(state, link.peer, turn)
-        state.heartbeat_sequence = heartbeat.sequence
-        state.last_heartbeat_at = turn.now
-        state.expect_heartbeat(turn.now)
+        if state.reroute_if_broken(link.peer):
+            self._routes.resend_to_parent(state, turn)
+        state.on_heartbeat_received(heartbeat, signed, turn.now)
         for child in state.children:
             if child != link.peer:
                 self._routes.send(child, signed, turn)
-        if state.result is not None:
-            return
-
-        state.heartbeat = signed
-        if len(heartbeat.result) == DIGEST_BYTES:
-            state.result = Digest(heartbeat.result)
-            state.next_share = max(1, heartbeat.share)
-            state.inputs = heartbeat.inputs
-            state.last_progress_at = self._timing.next_round_at(turn.now)
+        if state.result is None and len(heartbeat.result) == DIGEST_BYTES:
+            result = Digest(heartbeat.result)
+            state.record_result(result, heartbeat.inputs, max(1, heartbeat.share))
+            state.expect_next_round(self._timing.next_round_at(turn.now))
             if not paused:
-                self._schedule_succession(state, state.result, turn)
+                self._schedule_succession(state, result, turn)
 
     def _schedule_succession(self, state: RoundState, result: Digest, turn: Turn) -> None:
         """Schedule this node's turn to start the next round, if it is a successor."""
@@ -163,8 +157,7 @@ class Follower:
             return
         rank = candidates.index(me)
         delay_s = rank * self._timing.successor_timeout_s(state)
-        state.lead_at = self._timing.next_round_at(turn.now) + delay_s
-        state.is_first_successor = rank == 0
+        state.schedule_lead(self._timing.next_round_at(turn.now) + delay_s, is_first=rank == 0)
         if rank < RESULT_REPLICAS:
             self._routes.request_model(state, result, turn)
 

@@ -39,7 +39,6 @@ from p2pnode.protocols.modest.aggregator import Aggregator
 from p2pnode.protocols.modest.follower import Follower
 from p2pnode.protocols.modest.local_model import RoundModel
 from p2pnode.protocols.modest.messages import (
-    BEAT_S,
     JoinRound,
     OfferRequest,
     Round,
@@ -57,8 +56,6 @@ from p2pnode.protocols.wire.messages import ForwardedOffer, Message, SignedOffer
 
 # Up to this round-trip time, the default timeouts (1.5 s without a heartbeat) cover four hops.
 NOMINAL_ROUND_TRIP_S = 0.25
-# Interval at which messages to the aggregator are resent during a round. Not tuned.
-AGAIN_S = 5.0
 REST_ROUNDS = 20  # Not tuned.
 
 
@@ -138,25 +135,12 @@ class ModestMode(LearningMode):
         # The first heartbeat follows the trainers' joins, which takes a multi-hop round trip.
         slowdown = median_round_trip_s(self._context.active.values()) / NOMINAL_ROUND_TRIP_S
         max_scale = ANSWER_S_MAX / self._limits.answer_s
-        state = RoundState(
-            round=round_,
-            signed=signed,
-            id=signed.id,
-            started_at=now,
-            timeout_scale=min(max(1.0, slowdown), max_scale),
-            is_aggregator=announcer is None,
-            announcers={} if announcer is None else {announcer: None},
-            last_heartbeat_at=now,
-            last_progress_at=now,
-            join_deadline=now,
-            is_join_closed=not self._context.active,  # Without peers, no trainer can join.
-        )
-        if not state.is_join_closed:
-            state.join_deadline += self._limits.answer_s * state.timeout_scale
-        if state.is_aggregator:
-            state.next_heartbeat_at = now + BEAT_S
+        scale = min(max(1.0, slowdown), max_scale)
+        state = RoundState(round_, signed, announcer, now, timeout_scale=scale)
+        if self._context.active:  # Without peers, no trainer can join.
+            state.open_join(self._limits.answer_s)
         if self._local.is_trained_from(round_.base):  # In an earlier attempt.
-            state.trained_at = now
+            state.on_trained(now)
         return state
 
     def _join(self, state: RoundState, turn: Turn) -> None:
@@ -167,16 +151,14 @@ class ModestMode(LearningMode):
         last_adopted = local.origin.last if local.origin else 0
         rounds_missed = (state.round.number - last_adopted) % ROUND_MODULUS
         needs_refresh = self._is_held or rounds_missed >= REST_ROUNDS
-        state.is_trainer = state.is_aggregator or (can_train and state.is_sampled(self._me))
-        state.needs_base = state.is_trainer or (can_fetch and needs_refresh)
+        is_sampled = can_train and state.is_sampled(self._me)
+        state.take_role(turn.now, is_sampled=is_sampled, needs_refresh=can_fetch and needs_refresh)
 
         if state.is_trainer:
-            state.expect_heartbeat(turn.now)
             self._routes.send(state.parent, JoinRound(state.id, self._me), turn)
             if local.published is not None and local.is_trained_from(state.round.base):
                 self._cache.offer(state.parent, local.published, turn)
         if state.needs_base:
-            state.resend_at = turn.now + AGAIN_S
             self._routes.request_model(state, state.round.base, turn)
 
     def _start_next_job(self, turn: Turn) -> None:
@@ -217,7 +199,7 @@ class ModestMode(LearningMode):
         for peer in state.requesters.pop(model.offer.digest, {}):
             self._cache.offer(peer, model, turn)
         if model.offer.digest == state.round.base:
-            state.fetch_s = turn.now - state.started_at
+            state.on_base_fetched(turn.now)
         if self._routes.is_contribution(state, model.offer):
             self._routes.forward_contribution(state, model, turn)
         self._start_next_job(turn)  # This may replace the round.
@@ -233,7 +215,7 @@ class ModestMode(LearningMode):
             case ModelTrained():
                 self._local.on_trained(event, turn)
                 if state is not None:
-                    state.trained_at = turn.now
+                    state.on_trained(turn.now)
             case Merged():
                 self._on_merged(event, turn)
             case BulkAllowed():
@@ -287,15 +269,14 @@ class ModestMode(LearningMode):
         if self._follower.enter_deferred_round(state, turn):
             return
         if turn.now >= state.resend_at:
-            state.resend_at = turn.now + AGAIN_S
+            state.schedule_resend(turn.now)
             self._routes.resend_to_parent(state, turn)
         if turn.now >= state.reroute_at:
             self._routes.try_another_route(state, turn)
         if self._aggregator.tick(state, turn):
             return
         if turn.now >= state.lead_at:
-            state.lead_at = math.inf
-            state.should_lead = True
+            state.take_lead()
             self._aggregator.start_next_round(state, turn)
             return
         if turn.now >= self._timing.takeover_at(state) and not self._is_held:
@@ -351,8 +332,7 @@ class ModestMode(LearningMode):
         self._cache.drop(lambda offer: offer.author == peer, turn)
         self._local.harm.pop(peer, None)
         if self._state is not None and self._state.round.aggregator == peer:
-            self._state.last_heartbeat_at = -math.inf
-            self._state.last_progress_at = -math.inf
+            self._state.expire_timeouts()
 
     # Persistence and status
 

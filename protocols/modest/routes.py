@@ -14,9 +14,9 @@ from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.modest.local_model import RoundModel
-from p2pnode.protocols.modest.messages import BEAT_S, JoinRound, OfferRequest
+from p2pnode.protocols.modest.messages import JoinRound, OfferRequest
 from p2pnode.protocols.modest.model_cache import CachedModel, ModelCache
-from p2pnode.protocols.modest.round_state import MAX_MISSED_HEARTBEATS, RoundState
+from p2pnode.protocols.modest.round_state import RoundState
 from p2pnode.protocols.modest.settings import ModestSettings
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.merkle import Digest
@@ -97,11 +97,7 @@ class RoundRoutes:
             self._cache.offer(state.parent, model, turn)
             return
         received = len(self.contributions(state))
-        target = self._settings.trainers - 1
-        if 2 * received >= min(len(state.trainers), target):
-            state.half_received_at = min(state.half_received_at, turn.now)
-        if received >= target:
-            state.enough_received_at = min(state.enough_received_at, turn.now)
+        state.on_models_received(received, self._settings.trainers - 1, turn.now)
 
     # Trainers
 
@@ -142,43 +138,17 @@ class RoundRoutes:
     def try_another_route(self, state: RoundState, turn: Turn) -> None:
         """Ask one more peer for the overdue heartbeats.
 
-        Peers that announced the round come first, and children last. The request names only one
-        trainer, because all trainers ask at once when an aggregator fails.
+        The request names only one trainer, because all trainers ask at once when an aggregator
+        fails.
         """
-        state.reroute_at = math.inf
-        candidates = [*state.announcers, *self._context.active]
-        for peer in sorted(candidates, key=lambda peer: peer in state.children):
-            if peer == state.parent or peer in state.tried_routes:
-                continue
-            state.tried_routes[peer] = None
-            state.reroute_at = turn.now + BEAT_S * state.timeout_scale
-            if trainers := self._routed_trainers(state):
-                self.send(peer, JoinRound(state.id, trainers[0]), turn)
-            return
-
-    def on_new_heartbeat(self, state: RoundState, peer: PeerId, turn: Turn) -> None:
-        """Make the peer that delivered a new heartbeat first the parent, if the route is broken.
-
-        A route is also broken if the parent keeps delivering second: it may be a routing loop.
-        """
-        if peer == state.parent:
-            state.off_route_heartbeats = 0
-            return
-        state.off_route_heartbeats += 1
-        if state.tried_routes or state.off_route_heartbeats >= MAX_MISSED_HEARTBEATS:
-            state.off_route_heartbeats = 0
-            state.announcers = {peer: None} | state.announcers
-            self.resend_to_parent(state, turn)
+        peer = state.try_next_route(self._context.active, turn.now)
+        if trainers := self._routed_trainers(state):
+            self.send(peer, JoinRound(state.id, trainers[0]), turn)
 
     def peer_lost(self, state: RoundState, peer: PeerId, turn: Turn) -> None:
         """Remove a peer from the routes, and replace it if it was the parent."""
-        state.children.pop(peer, None)
-        if peer not in state.announcers:
-            return
         was_parent = state.parent == peer
-        del state.announcers[peer]
-        children_last = sorted(state.announcers, key=lambda other: other in state.children)
-        state.announcers = dict.fromkeys(children_last)
+        state.remove_peer(peer)
         if was_parent and state.announcers:
             self.resend_to_parent(state, turn)
         elif was_parent and state.reroute_at < math.inf:
