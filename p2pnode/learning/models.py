@@ -171,7 +171,7 @@ class ModelsLearner(Learner):
 
         merger = self.merger
         merger.rule = self._repeated_rule if merger.is_merged else self._rule
-        merger.set_untrained_loss(self._host.untrained_loss())
+        merger.rebase(self._host.untrained_loss())
         result = merger.merge(self._host, job.own_weight, models, validate=job.judged)
         faults += [(digests[index], reason) for index, reason in result.faults.items()]
         write_error = ""

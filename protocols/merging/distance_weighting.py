@@ -37,8 +37,8 @@ MIN_WEIGHT_FACTOR = 1e-6
 class DistanceWeighting:
     """Remembers the distances of the models that a node received recently."""
 
-    def __init__(self) -> None:
-        self.history: tuple[float, ...] = ()  # Oldest first.
+    def __init__(self, history: tuple[float, ...] = ()) -> None:
+        self.history = history  # Oldest first.
 
     def assess(
         self, schema: Schema, local: Model, received: Sequence[Model]

@@ -33,11 +33,12 @@ class LossWeighting:
 
     Args:
         untrained: Loss of the untrained model on that data.
+        history: The losses that are already known.
     """
 
-    def __init__(self, untrained: float) -> None:
+    def __init__(self, untrained: float, history: tuple[float, ...] = ()) -> None:
         self.untrained = untrained
-        self.history: tuple[float, ...] = ()  # Oldest first.
+        self.history = history  # Oldest first.
 
     def should_evaluate(self, merged: float, current: float) -> bool:
         """Return True if a merge with these losses calls for evaluating each model separately."""

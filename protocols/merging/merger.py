@@ -105,12 +105,10 @@ class Merger:
         # The previous merged model, and the local model before the latest merge.
         self._momentum_models: tuple[ModelReader, ModelReader] | None = None
 
-    def set_untrained_loss(self, loss: float) -> None:
+    def rebase(self, loss: float) -> None:
         """Replace the loss of the untrained model, because the local data has changed."""
-        self.validation.untrained = loss
-        self.loss_weighting.untrained = loss
-        if not math.isfinite(self.validation.baseline):
-            self.validation.baseline = loss
+        self.validation.rebase(loss)
+        self.loss_weighting = LossWeighting(loss, self.loss_weighting.history)
 
     def begin_steps(self, host: ModelHost, steps: int) -> None:
         """Prepare for a round of local steps. After a merge, this applies momentum."""
@@ -190,11 +188,10 @@ class Merger:
 
     def load_state_dict(self, state: Mapping[str, Sequence[str]]) -> None:
         """Restore a value that `state_dict` returned."""
-        self.distance_weighting.history = tuple(map(float.fromhex, state["distances"]))
-        self.loss_weighting.history = tuple(map(float.fromhex, state["losses"]))
-        baseline = float.fromhex(state["baseline"][0])
-        if math.isfinite(baseline):
-            self.validation.baseline = baseline
+        losses = tuple(map(float.fromhex, state["losses"]))
+        self.distance_weighting = DistanceWeighting(tuple(map(float.fromhex, state["distances"])))
+        self.loss_weighting = LossWeighting(self.loss_weighting.untrained, losses)
+        self.validation.restore(float.fromhex(state["baseline"][0]))
 
 
 def is_sound(schema: Schema, model: Model) -> bool:

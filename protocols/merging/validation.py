@@ -44,6 +44,17 @@ class ValidationCheck:
         self._tolerance = tolerance
         self.baseline = untrained
 
+    def rebase(self, untrained: float) -> None:
+        """Replace the loss of the untrained model. An unknown baseline starts there."""
+        self.untrained = untrained
+        if not math.isfinite(self.baseline):
+            self.baseline = untrained
+
+    def restore(self, baseline: float) -> None:
+        """Continue from a saved baseline, unless it was unknown."""
+        if math.isfinite(baseline):
+            self.baseline = baseline
+
     def limit(self, current: float) -> float:
         """Return the highest acceptable loss, or infinity if no loss is known."""
         known = [loss for loss in (self.baseline, current) if math.isfinite(loss)]
