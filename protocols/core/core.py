@@ -168,8 +168,8 @@ class Core:
             ],
             fixed=settings.neighbors,
             barred=self._roster.barred,
+            addresses=self._valid_addresses(addresses),
         )
-        self._membership.addresses = self._valid_addresses(addresses)
         self._visits = Visits(settings.run_notice, self._links, limits)
 
         self._new_notice: RunNotice | None = None  # From `enter_run` until the next event.

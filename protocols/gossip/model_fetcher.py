@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
@@ -345,8 +345,7 @@ class ModelFetcher:
         """Hold a model for a merge, and serve it meanwhile: others may be fetching it too."""
         offer = fetched.offer
         assert offer.author not in self.ready, "at most one ready model per author"
-        fetched.since = turn.now
-        self.ready[offer.author] = fetched
+        self.ready[offer.author] = replace(fetched, since=turn.now)
         self._server.serve(offer.digest, offer.size, turn.now)
 
     def _release(self, author: PeerId, turn: Turn) -> None:

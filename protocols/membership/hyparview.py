@@ -76,6 +76,7 @@ class Membership:
         fixed: A fixed topology for experiments. The active view is then exactly those of these
             neighbors that are connected.
         barred: A live set of peers that are never dialed, kept or passed on.
+        addresses: Multiaddrs at which this node can be dialed.
     """
 
     def __init__(
@@ -89,6 +90,7 @@ class Membership:
         contacts: Sequence[Contact],
         fixed: Sequence[Contact] | None,
         barred: Container[PeerId],
+        addresses: tuple[str, ...],
     ) -> None:
         self._barred = barred
         self._me = me
@@ -96,7 +98,7 @@ class Membership:
         self._randomness = randomness
         self._links = links
         self.dialer = DialBackoff(limits, randomness)
-        self.addresses: tuple[str, ...] = ()
+        self.addresses = addresses
         self.active: dict[PeerId, Link] = {}
         self.failure_detector = FailureDetector(limits, randomness, self.active)
         self.address_book = AddressBook(me, limits, randomness, self.dialer, self.active, barred)
