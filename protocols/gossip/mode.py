@@ -42,7 +42,6 @@ from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import (
     Gone,
-    Have,
     Message,
     SignedOffer,
 )
@@ -65,7 +64,7 @@ class GossipStatus:
 class GossipMode(LearningMode):
     """The `models` mode. It resumes from `context.saved`."""
 
-    messages: frozenset[type] = frozenset({SignedOffer, Gone, Have})
+    messages: frozenset[type] = frozenset({SignedOffer, Gone})
     events: frozenset[type] = frozenset({ModelTrained, Merged, BulkAllowed, PauseModels, MergeOnly})
 
     def __init__(self, settings: GossipSettings, context: ModeContext) -> None:
@@ -107,8 +106,6 @@ class GossipMode(LearningMode):
                 self._on_offer(link, message, turn)
             case Gone(digest):
                 self._fetcher.on_gone(link, digest, turn)
-            case Have(digest):
-                self._fetcher.on_have(link, digest, turn)
 
     def on_event(self, event: Event, turn: Turn) -> None:
         match event:
@@ -162,7 +159,7 @@ class GossipMode(LearningMode):
             check_author(signed, self._context)
             self._merged.record_signed(offer)
             link.models.offers += 1
-            known = KnownOffer(signed, at=turn.now, age_s=0.0, sources=[link.peer], since=turn.now)
+            known = KnownOffer(signed, at=turn.now, age_s=0.0, since=turn.now)
             self._fetcher.add_offer(known, turn)
 
     def _on_equivocation(self, signed: SignedOffer, turn: Turn) -> None:
