@@ -137,7 +137,7 @@ class SimulatedSwarm:
             model = environment.learners.ledger_model(index, node.peer, incarnation)
             node.open_ledger(model)
             if scenario.is_planned:  # It resumes its plan.
-                model.local.steps = earlier_steps
+                model.local.skip_to(earlier_steps)
         core = self._make_core(node, incarnation)
         node.start(core, self._byzantine_handler(node, core))
         if self._world.now >= self.quiet_at:
