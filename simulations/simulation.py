@@ -41,11 +41,7 @@ from p2pnode.simulations.result import (
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.node import Environment
 from p2pnode.simulations.swarm.swarm import SimulatedSwarm, start_times
-from p2pnode.simulations.training.distributed import (
-    ProcessPool,
-    can_distribute,
-    in_this_process,
-)
+from p2pnode.simulations.training.distributed import ProcessPool, can_distribute, in_this_process
 from p2pnode.simulations.training.learners import SWARM, Learners
 from p2pnode.simulations.training.trainers import Trainers
 from p2pnode.user_code.loading import load_function

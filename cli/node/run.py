@@ -32,10 +32,7 @@ from p2pnode.config.invitation import decode
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.node.persistence.last_start import (
-    save_start_settings,
-    warn_of_dropped_settings,
-)
+from p2pnode.node.persistence.last_start import save_start_settings, warn_of_dropped_settings
 from p2pnode.node.reporting.log_handler import StderrHandler, log_to_stderr
 from p2pnode.signals import PARENT_SIGNAL, STOP_SIGNALS, ignore
 from p2pnode.status.alerts import AlertCode

@@ -8,16 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pnode.cli.render import (
-    UNKNOWN,
-    count,
-    counted,
-    duration,
-    number,
-    percent,
-    plain,
-    size,
-)
+from p2pnode.cli.render import UNKNOWN, count, counted, duration, number, percent, plain, size
 from p2pnode.config.config import command
 from p2pnode.monitoring.metric_text import describe_metrics
 from p2pnode.notices import printable

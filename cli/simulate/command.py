@@ -19,11 +19,7 @@ import typer
 
 from p2pnode.cli.options import RAY, AsJson, Dashboard, check_writable
 from p2pnode.cli.plot import check_file
-from p2pnode.cli.render import (
-    ExitStatus,
-    Screen,
-    progress_lines,
-)
+from p2pnode.cli.render import ExitStatus, Screen, progress_lines
 from p2pnode.cli.simulate.report import show_results
 from p2pnode.errors import ConfigError, ErrorCode
 

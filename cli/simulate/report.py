@@ -9,14 +9,7 @@ from statistics import mean
 from typing import TYPE_CHECKING
 
 from p2pnode.cli.plot import in_terminal
-from p2pnode.cli.render import (
-    Screen,
-    count,
-    counted,
-    number,
-    percent,
-    size,
-)
+from p2pnode.cli.render import Screen, count, counted, number, percent, size
 from p2pnode.monitoring.curves import Curve
 
 if TYPE_CHECKING:

@@ -5,11 +5,7 @@ from __future__ import annotations
 from statistics import mean, median
 from typing import TYPE_CHECKING
 
-from p2pnode.cli.render import (
-    Screen,
-    count,
-    number,
-)
+from p2pnode.cli.render import Screen, count, number
 
 if TYPE_CHECKING:
     from p2pnode.simulations.scenarios.scenario import Scenario

@@ -18,12 +18,7 @@ from torch.nn.modules.loss import _Loss
 from torch.nn.parameter import is_lazy
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.protocols.encoding.tensors import (
-    SENT,
-    buffers_of,
-    is_sharded,
-    parameters_of,
-)
+from p2pnode.protocols.encoding.tensors import SENT, buffers_of, is_sharded, parameters_of
 
 Share = Collection[str] | Callable[[str], bool] | None  # See `Task.share`.
 

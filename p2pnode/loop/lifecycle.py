@@ -23,10 +23,7 @@ from pathlib import Path
 from torch import nn
 
 from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
-from p2pnode.ipc.calls import (
-    FinishUpdates,
-    ReportSteps,
-)
+from p2pnode.ipc.calls import FinishUpdates, ReportSteps
 from p2pnode.learning.digest import weights_digest
 from p2pnode.loop.ending import Ending
 from p2pnode.loop.epochs import COPIES_WERE_LOCAL, Epochs
@@ -36,9 +33,7 @@ from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.loop.swapping import WeightSwap
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.encoding import tensors
-from p2pnode.protocols.encoding.streamed import (
-    widened,
-)
+from p2pnode.protocols.encoding.streamed import widened
 from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.storage.directory import LOG_FILE
 from p2pnode.storage.runs import Run, mark_finished

@@ -11,9 +11,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from p2pnode.errors import ConfigError, ErrorCode, NotRunning
-from p2pnode.ipc.calls import (
-    NodeStarted,
-)
+from p2pnode.ipc.calls import NodeStarted
 from p2pnode.loop.arguments import Arguments
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.load_watch import LoadWatch

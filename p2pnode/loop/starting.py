@@ -30,11 +30,7 @@ from p2pnode.loop.arguments import Arguments, check_model
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.unshared import FrozenRecord
-from p2pnode.loop.joining import (
-    WEIGHTS_REPLACED,
-    report_start,
-    show_invitation,
-)
+from p2pnode.loop.joining import WEIGHTS_REPLACED, report_start, show_invitation
 from p2pnode.loop.lifecycle import members_of_this_thread
 from p2pnode.loop.load_watch import LoadWatch
 from p2pnode.loop.member import ALL_ARE_PRIVATE, Member
@@ -45,9 +41,7 @@ from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding import tensors
-from p2pnode.protocols.encoding.streamed import (
-    are_equal,
-)
+from p2pnode.protocols.encoding.streamed import are_equal
 from p2pnode.status.reach import invitation_document
 from p2pnode.storage.metadata import header_with, validate_metadata
 from p2pnode.storage.runs import read_run

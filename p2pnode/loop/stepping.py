@@ -11,13 +11,8 @@ from typing import TypeVar
 from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
-from p2pnode.ipc.calls import (
-    ReportEvaluation,
-)
-from p2pnode.ipc.statistics import (
-    COUNT_MIN,
-    StatisticsDisclosure,
-)
+from p2pnode.ipc.calls import ReportEvaluation
+from p2pnode.ipc.statistics import COUNT_MIN, StatisticsDisclosure
 from p2pnode.learning.digest import weights_digest
 from p2pnode.loop.buffer_watch import BufferWatch
 from p2pnode.loop.change_watch import ChangeWatch

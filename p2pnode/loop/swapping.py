@@ -15,11 +15,7 @@ from p2pnode.loop.member import Member, State
 from p2pnode.loop.planned import apply_arrived
 from p2pnode.loop.sessions.context import SharedCopy
 from p2pnode.protocols.encoding import tensors
-from p2pnode.protocols.encoding.streamed import (
-    StreamedModel,
-    copy_into,
-    sources_of,
-)
+from p2pnode.protocols.encoding.streamed import StreamedModel, copy_into, sources_of
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,11 +13,7 @@ from p2pnode.metadata.source import MetadataSource, source_for
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.storage.directory import NEW_RUN_HINT
-from p2pnode.storage.metadata import (
-    is_provisional,
-    stored_metadata,
-    validate_metadata,
-)
+from p2pnode.storage.metadata import is_provisional, stored_metadata, validate_metadata
 from p2pnode.storage.runs import data_directory_of
 from p2pnode.user_code.context import current_task
 

@@ -41,21 +41,11 @@ from p2pnode.metadata.statistics import SwarmStatistics, add_up, to_tensors
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.records.statistics import (
-    COUNT_MAX,
-    MAGNITUDE_MAX,
-    NamedSum,
-    Statistics,
-)
+from p2pnode.protocols.records.statistics import COUNT_MAX, MAGNITUDE_MAX, NamedSum, Statistics
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.quoting import quote
 from p2pnode.status.reach import invitation_document
-from p2pnode.storage.metadata import (
-    STATISTICS_KEY,
-    header_with,
-    is_provisional,
-    validate_metadata,
-)
+from p2pnode.storage.metadata import STATISTICS_KEY, header_with, is_provisional, validate_metadata
 
 POLL_INTERVAL_S = 0.2
 LINK_S_MAX = 30.0  # A guest without a link to the creator then asks for the metadata again.

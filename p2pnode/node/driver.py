@@ -29,15 +29,7 @@ from p2pnode.node.report_log import log_report
 from p2pnode.node.suspension import until_woken
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
-from p2pnode.protocols.api.events import (
-    DialFailed,
-    Event,
-    Frame,
-    Join,
-    PeerDown,
-    PeerUp,
-    Tick,
-)
+from p2pnode.protocols.api.events import DialFailed, Event, Frame, Join, PeerDown, PeerUp, Tick
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
 from p2pnode.protocols.wire.members import Admission, Ban

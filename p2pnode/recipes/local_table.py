@@ -37,14 +37,7 @@ from p2pnode.recipes.columns import (
 )
 from p2pnode.recipes.description import ALL_CATEGORIES_MAX, ROWS_MAX, TableDescription
 from p2pnode.recipes.examples import Examples
-from p2pnode.recipes.files import (
-    NUMBER_MAX,
-    DateOrder,
-    Table,
-    invalid_table,
-    quote_all,
-    read_table,
-)
+from p2pnode.recipes.files import NUMBER_MAX, DateOrder, Table, invalid_table, quote_all, read_table
 from p2pnode.recipes.holdout import VALIDATION_FRACTION, hash_ranks
 from p2pnode.recipes.schema import (
     TableSchema,

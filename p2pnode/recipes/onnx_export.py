@@ -12,12 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pnode.recipes.columns import (
-    CYCLE_RANGE,
-    CategoricalColumn,
-    Column,
-    NumericColumn,
-)
+from p2pnode.recipes.columns import CYCLE_RANGE, CategoricalColumn, Column, NumericColumn
 from p2pnode.recipes.network import TableModel
 
 OPSET = 20  # The first with RegexFullMatch.

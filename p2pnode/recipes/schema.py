@@ -13,13 +13,7 @@ from typing import Any
 import numpy as np
 
 from p2pnode.ipc.statistics import COUNT_MIN
-from p2pnode.recipes.columns import (
-    Column,
-    invalid_description,
-    is_name,
-    parse_columns,
-    parse_label,
-)
+from p2pnode.recipes.columns import Column, invalid_description, is_name, parse_columns, parse_label
 from p2pnode.recipes.files import Table
 
 TEXT_LENGTH_MIN = 40  # Characters. Longer values, on average, are free text.

@@ -11,10 +11,7 @@ from ipaddress import ip_address
 from typing import Any
 
 from p2pnode.config.addresses import CIRCUIT, is_on_public_network
-from p2pnode.config.invitation import (
-    Invitation,
-    decode,
-)
+from p2pnode.config.invitation import Invitation, decode
 from p2pnode.config.public_network import OPT_IN_REMEDY
 from p2pnode.protocols.wire.quoting import quote
 from p2pnode.status.network import Reach

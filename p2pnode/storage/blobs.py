@@ -17,13 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pnode.protocols.wire.codec import encode
-from p2pnode.protocols.wire.merkle import (
-    CHUNK_BYTES,
-    Buffer,
-    Digest,
-    Tree,
-    chunk_count,
-)
+from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Buffer, Digest, Tree, chunk_count
 from p2pnode.protocols.wire.messages import Chunk
 from p2pnode.storage import durable
 

@@ -22,10 +22,7 @@ from p2pnode.protocols.wire.entries import PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree, leaf
 from p2pnode.storage import durable
-from p2pnode.storage.database import (
-    insert,
-    rows,
-)
+from p2pnode.storage.database import insert, rows
 from p2pnode.storage.directory import NEW_RUN_HINT
 
 LEDGER_CHECKPOINT_PREFIX = "ledger-checkpoint-"

@@ -9,11 +9,7 @@ from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.metadata import Metadata
-from p2pnode.storage.directory import (
-    INITIAL_WEIGHTS_FILE,
-    METADATA_FILE,
-    NEW_RUN_HINT,
-)
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE, NEW_RUN_HINT
 from p2pnode.storage.safetensors import HEADER_BYTES_MAX, LENGTH_BYTES
 
 HEADER_KEY = "swarm_metadata"

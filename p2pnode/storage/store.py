@@ -19,17 +19,9 @@ from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Contact, RecordKind, SignedRecord
 from p2pnode.storage.checkpoints import Checkpoints
-from p2pnode.storage.database import (
-    LEDGER_FILE,
-    STATE_FILE,
-    insert,
-    open_database,
-    rows,
-)
+from p2pnode.storage.database import LEDGER_FILE, STATE_FILE, insert, open_database, rows
 from p2pnode.storage.directory import RUNS, load_seed, prepare_directory, unusable_directory
-from p2pnode.storage.ledger_store import (
-    LedgerStore,
-)
+from p2pnode.storage.ledger_store import LedgerStore
 from p2pnode.storage.lock import Lock
 
 log = logging.getLogger(__name__)

@@ -16,10 +16,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.tasks.task import Shard, Task, TaskFunction
 from p2pnode.user_code.context import task_context
 from p2pnode.user_code.loading import load_code, reporting_user_errors
-from p2pnode.user_code.task_names import (
-    BUILT_IN,
-    split_task_spec,
-)
+from p2pnode.user_code.task_names import BUILT_IN, split_task_spec
 
 
 def load_task(spec: str | TaskFunction) -> TaskFunction:

@@ -7,10 +7,7 @@ from dataclasses import replace
 
 from p2pnode.learning.sharing import select_shared
 from p2pnode.protocols.encoding.frozen import frozen_digest
-from p2pnode.protocols.encoding.tensors import (
-    Schema,
-    schema_of,
-)
+from p2pnode.protocols.encoding.tensors import Schema, schema_of
 from p2pnode.storage.metadata import validate_metadata
 from p2pnode.tasks.task import Task
 

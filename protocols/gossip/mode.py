@@ -25,26 +25,13 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.core.status import Participation
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.gossip.model_fetcher import ModelFetcher
-from p2pnode.protocols.gossip.offers import (
-    KnownOffer,
-    bad_offer,
-    check_author,
-    check_claims,
-)
+from p2pnode.protocols.gossip.offers import KnownOffer, bad_offer, check_author, check_claims
 from p2pnode.protocols.gossip.rounds import Phase, Rounds
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.gossip.versions import (
-    PENALTY_EQUIVOCATED,
-    MergedVersions,
-    raise_sequence,
-)
+from p2pnode.protocols.gossip.versions import PENALTY_EQUIVOCATED, MergedVersions, raise_sequence
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.messages import (
-    Gone,
-    Message,
-    SignedOffer,
-)
+from p2pnode.protocols.wire.messages import Gone, Message, SignedOffer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -43,11 +43,7 @@ from p2pnode.protocols.ledger.author_log import (
 from p2pnode.protocols.ledger.early_batches import EarlyBatches
 from p2pnode.protocols.ledger.log_table import AUTHOR_BYTES, LogTable
 from p2pnode.protocols.ledger.packed_ranges import PackedRange, packed_ranges
-from p2pnode.protocols.ledger.signing import (
-    BatchVerifier,
-    sign_update,
-    unpack_batch,
-)
+from p2pnode.protocols.ledger.signing import BatchVerifier, sign_update, unpack_batch
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.entries import (
     FORGOTTEN_LOGS,

@@ -32,13 +32,7 @@ from p2pnode.protocols.wire.entries import (
     PrefixHash,
     SignedBatch,
 )
-from p2pnode.protocols.wire.identity import (
-    KEY_BYTES,
-    LOG_ID_BYTES,
-    LogId,
-    PeerId,
-    author_of,
-)
+from p2pnode.protocols.wire.identity import KEY_BYTES, LOG_ID_BYTES, LogId, PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits, remember
 
 AUTHOR_BYTES = 13  # The part of a tag that identifies the author. The rest identifies the start.

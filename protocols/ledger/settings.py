@@ -6,12 +6,7 @@ import math
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
-from p2pnode.protocols.sparse.code import (
-    BATCH_ENTRIES_MAX,
-    PREFIX,
-    SMALL_BATCH_BYTES,
-    SparseCode,
-)
+from p2pnode.protocols.sparse.code import BATCH_ENTRIES_MAX, PREFIX, SMALL_BATCH_BYTES, SparseCode
 from p2pnode.protocols.sparse.sync_interval import steps_behind
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.entries import EntryCode, SignedBatch

@@ -17,11 +17,7 @@ from hashlib import sha256
 
 from p2pnode.protocols.ledger.author_log import POSITION_MAX
 from p2pnode.protocols.ledger.log_table import is_valid_log
-from p2pnode.protocols.wire.entries import (
-    PATH_HASH_BYTES,
-    EntryCode,
-    SignedBatch,
-)
+from p2pnode.protocols.wire.entries import PATH_HASH_BYTES, EntryCode, SignedBatch
 from p2pnode.protocols.wire.fields import malformed
 from p2pnode.protocols.wire.identity import Identity, Verify, author_of, log_id
 from p2pnode.protocols.wire.limits import Limits, remember

@@ -8,11 +8,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from p2pnode.protocols.encoding.tensors import (
-    Model,
-    Schema,
-    State,
-)
+from p2pnode.protocols.encoding.tensors import Model, Schema, State
 from p2pnode.protocols.merging.base import Received
 from p2pnode.protocols.merging.mean import move_toward
 from p2pnode.protocols.merging.robust import pairwise_distances, unweighted_models

@@ -18,12 +18,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.protocols.encoding.tensors import Model, Schema, State, TensorSpec
-from p2pnode.protocols.merging.base import (
-    Received,
-    merge_tensors,
-    running_shares,
-    steps_to_mean,
-)
+from p2pnode.protocols.merging.base import Received, merge_tensors, running_shares, steps_to_mean
 from p2pnode.protocols.merging.mean import move_to_mean
 
 

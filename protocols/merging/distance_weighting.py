@@ -18,12 +18,7 @@ from statistics import quantiles
 
 from p2pnode.protocols.encoding.tensors import Model, ModelError, Schema
 from p2pnode.protocols.merging.adaptive import MIN_AGREEMENT
-from p2pnode.protocols.merging.comparison import (
-    PairwiseSimilarity,
-    compare,
-    distances,
-    sample,
-)
+from p2pnode.protocols.merging.comparison import PairwiseSimilarity, compare, distances, sample
 
 # Number of remembered models, from about five merges. A longer history would lag behind a fast
 # swarm. Not tuned.

@@ -16,11 +16,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from p2pnode.protocols.encoding.tensors import (
-    Model,
-    Schema,
-    State,
-)
+from p2pnode.protocols.encoding.tensors import Model, Schema, State
 from p2pnode.protocols.merging.base import Received
 from p2pnode.protocols.merging.mean import move_toward
 from p2pnode.protocols.merging.robust import sample_points, unweighted_models

@@ -11,11 +11,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from p2pnode.protocols.encoding.tensors import Model, Schema, State, TensorSpec, blocks
-from p2pnode.protocols.merging.base import (
-    Received,
-    merge_tensors,
-    running_shares,
-)
+from p2pnode.protocols.merging.base import Received, merge_tensors, running_shares
 
 
 @dataclass(frozen=True, slots=True)

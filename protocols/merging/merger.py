@@ -14,11 +14,7 @@ from typing import Protocol
 from p2pnode.protocols.encoding.tensors import Model, ModelError, Schema, State, check
 from p2pnode.protocols.merging.adaptive import Adaptive
 from p2pnode.protocols.merging.aligned import Aligned
-from p2pnode.protocols.merging.base import (
-    MergeRule,
-    ModelReader,
-    Received,
-)
+from p2pnode.protocols.merging.base import MergeRule, ModelReader, Received
 from p2pnode.protocols.merging.distance_weighting import DistanceWeighting
 from p2pnode.protocols.merging.loss_weighting import LossWeighting
 from p2pnode.protocols.merging.momentum import apply_momentum, effective_momentum

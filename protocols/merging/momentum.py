@@ -14,10 +14,7 @@ from collections.abc import Callable
 import torch
 
 from p2pnode.protocols.encoding.tensors import Model, Schema, State
-from p2pnode.protocols.merging.base import (
-    LOCAL_ROLES,
-    ModelReader,
-)
+from p2pnode.protocols.merging.base import LOCAL_ROLES, ModelReader
 
 # Weight of the local model's progress, relative to the merged model's.
 LOCAL_PROGRESS_WEIGHT = 0.5

@@ -11,14 +11,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pnode.protocols.encoding.tensors import (
-    Model,
-    Schema,
-    State,
-)
-from p2pnode.protocols.merging.base import (
-    Received,
-)
+from p2pnode.protocols.encoding.tensors import Model, Schema, State
+from p2pnode.protocols.merging.base import Received
 from p2pnode.protocols.merging.robust import (
     max_attackers,
     mean_of_chosen,

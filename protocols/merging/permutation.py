@@ -19,13 +19,7 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from p2pnode.protocols.encoding.tensors import (
-    LazyModel,
-    Model,
-    Role,
-    Schema,
-    TensorSpec,
-)
+from p2pnode.protocols.encoding.tensors import LazyModel, Model, Role, Schema, TensorSpec
 
 Order = Tensor  # For each position, the unit that moves there; int64 of shape (units,).
 # Layer names that suggest a branch.

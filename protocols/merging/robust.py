@@ -12,14 +12,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from p2pnode.protocols.encoding.tensors import (
-    Model,
-    Role,
-    Schema,
-    State,
-    check_forms,
-    check_names,
-)
+from p2pnode.protocols.encoding.tensors import Model, Role, Schema, State, check_forms, check_names
 from p2pnode.protocols.merging.base import (
     Received,
     attribute_errors_to,

@@ -11,17 +11,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from p2pnode.protocols.encoding.tensors import (
-    Model,
-    Schema,
-    State,
-    TensorSpec,
-    blocks,
-)
-from p2pnode.protocols.merging.base import (
-    Received,
-    merge_tensors,
-)
+from p2pnode.protocols.encoding.tensors import Model, Schema, State, TensorSpec, blocks
+from p2pnode.protocols.merging.base import Received, merge_tensors
 from p2pnode.protocols.merging.robust import max_attackers, unweighted_models
 
 

@@ -12,14 +12,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from p2pnode.protocols.encoding.tensors import Model, Schema, State
-from p2pnode.protocols.merging.base import (
-    InvalidReceivedModel,
-    MergeRule,
-    Received,
-)
-from p2pnode.protocols.merging.comparison import (
-    SampledModel,
-)
+from p2pnode.protocols.merging.base import InvalidReceivedModel, MergeRule, Received
+from p2pnode.protocols.merging.comparison import SampledModel
 from p2pnode.protocols.merging.distance_weighting import DistanceWeighting
 
 BASELINE_UPDATE_RATE = 0.25  # Per merge. Rates from 0.125 to 0.25 refused the same honest merges.

@@ -22,12 +22,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.protocols.encoding.tensors import Model, Role, Schema, State, TensorSpec, blocks
-from p2pnode.protocols.merging.base import (
-    Received,
-    merge_tensors,
-    running_shares,
-    shares,
-)
+from p2pnode.protocols.merging.base import Received, merge_tensors, running_shares, shares
 from p2pnode.protocols.merging.mean import move_to_mean
 
 Target = Literal["received", "median"]

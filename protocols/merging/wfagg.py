@@ -13,14 +13,8 @@ from dataclasses import dataclass
 
 import torch
 
-from p2pnode.protocols.encoding.tensors import (
-    Model,
-    Schema,
-    State,
-)
-from p2pnode.protocols.merging.base import (
-    Received,
-)
+from p2pnode.protocols.encoding.tensors import Model, Schema, State
+from p2pnode.protocols.merging.base import Received
 from p2pnode.protocols.merging.robust import (
     mean_of_chosen,
     num_kept,

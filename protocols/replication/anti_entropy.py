@@ -33,10 +33,7 @@ from dataclasses import replace
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.author_log import AuthorLog
-from p2pnode.protocols.ledger.history import (
-    HistoryDifference,
-    compare_histories,
-)
+from p2pnode.protocols.ledger.history import HistoryDifference, compare_histories
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.replication.messages import (

@@ -20,11 +20,7 @@ from typing import Annotated, NamedTuple, Self
 
 from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX
 from p2pnode.protocols.wire.codec import HEADER_BYTES
-from p2pnode.protocols.wire.entries import (
-    PATH_HASH_BYTES,
-    AuthorSummary,
-    SignedBatch,
-)
+from p2pnode.protocols.wire.entries import PATH_HASH_BYTES, AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX, Cap, exactly, malformed
 from p2pnode.protocols.wire.identity import LOG_ID_BYTES, SIGNATURE_BYTES, LogId
 from p2pnode.protocols.wire.limits import Limits

@@ -9,10 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from p2pnode.protocols.api.effects import AppendLedger
-from p2pnode.protocols.api.events import (
-    Adopted,
-    SumSaved,
-)
+from p2pnode.protocols.api.events import Adopted, SumSaved
 from p2pnode.protocols.api.jobs import Adopt
 from p2pnode.protocols.api.links import PENALTY_FLOOD, Link
 from p2pnode.protocols.api.turn import Turn
@@ -44,10 +41,7 @@ from p2pnode.protocols.replication.messages import (
 from p2pnode.protocols.replication.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.replication.publisher import Publisher
 from p2pnode.protocols.replication.repair import RangeRepair
-from p2pnode.protocols.wire.entries import (
-    PrefixHash,
-    SignedBatch,
-)
+from p2pnode.protocols.wire.entries import PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import Message, Pong

@@ -34,14 +34,8 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.settings import LedgerSettings, adapt_limits, entry_code
-from p2pnode.protocols.replication.events import (
-    BatchAdded,
-    HistoryReplaced,
-)
-from p2pnode.protocols.replication.messages import (
-    LedgerMessage,
-    SignedBatches,
-)
+from p2pnode.protocols.replication.events import BatchAdded, HistoryReplaced
+from p2pnode.protocols.replication.messages import LedgerMessage, SignedBatches
 from p2pnode.protocols.replication.replicator import Replicator
 from p2pnode.protocols.rounds.catch_up import CatchUpGoal
 from p2pnode.protocols.rounds.participants import Participants
@@ -49,10 +43,7 @@ from p2pnode.protocols.rounds.rounds import Rounds
 from p2pnode.protocols.rounds.status import Conflict, DepartureStatus, LedgerStatus
 from p2pnode.protocols.rounds.sum_jobs import SumJobs
 from p2pnode.protocols.sparse.code import SparseCode
-from p2pnode.protocols.wire.entries import (
-    EntryCode,
-    EntryRange,
-)
+from p2pnode.protocols.wire.entries import EntryCode, EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import Message, Pong

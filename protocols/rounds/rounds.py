@@ -27,22 +27,11 @@ from p2pnode.protocols.api.events import (
     PauseReason,
     RolledBack,
 )
-from p2pnode.protocols.api.jobs import (
-    PooledStatistics,
-    StepsTaken,
-    TakeSteps,
-    Terms,
-    Verdict,
-)
+from p2pnode.protocols.api.jobs import PooledStatistics, StepsTaken, TakeSteps, Terms, Verdict
 from p2pnode.protocols.api.model_state import OPEN_ENDED, ModelState, SetupCheck
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.settings import LedgerSettings
-from p2pnode.protocols.replication.events import (
-    BatchAdded,
-    CutOff,
-    PeerJoined,
-    ReplicationEvent,
-)
+from p2pnode.protocols.replication.events import BatchAdded, CutOff, PeerJoined, ReplicationEvent
 from p2pnode.protocols.replication.replicator import Replicator
 from p2pnode.protocols.rounds.delivery import Delivery
 from p2pnode.protocols.rounds.participants import Participants

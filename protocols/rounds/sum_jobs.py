@@ -28,11 +28,7 @@ from p2pnode.protocols.api.jobs import (
     TakeSteps,
 )
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.ledger.packed_ranges import (
-    DecodingView,
-    PackedRange,
-    decode_leading,
-)
+from p2pnode.protocols.ledger.packed_ranges import DecodingView, PackedRange, decode_leading
 from p2pnode.protocols.replication.replicator import Replicator
 from p2pnode.protocols.rounds.rounds import Rounds
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash

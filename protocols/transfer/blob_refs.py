@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from p2pnode.protocols.api.effects import Discard
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.wire.merkle import (
-    Digest,
-)
+from p2pnode.protocols.wire.merkle import Digest
 
 
 class BlobRefs(dict[Digest, int]):

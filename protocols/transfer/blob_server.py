@@ -20,13 +20,7 @@ from p2pnode.protocols.transfer.blob_refs import BlobRefs
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import OWN_MODELS_KEPT, SERVE_CHUNKS_MAX, Limits, remember
-from p2pnode.protocols.wire.merkle import (
-    CHUNK_BYTES,
-    Buffer,
-    Digest,
-    Tree,
-    chunk_count,
-)
+from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Buffer, Digest, Tree, chunk_count
 from p2pnode.protocols.wire.messages import Chunk, Gone, Want
 
 PENALTY_BAD_WANT = 20.0

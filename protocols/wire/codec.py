@@ -9,11 +9,7 @@ from __future__ import annotations
 from p2pnode.protocols.errors import OtherVersion, RemoteError, Violation
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED, malformed
 from p2pnode.protocols.wire.limits import Limits
-from p2pnode.protocols.wire.messages import (
-    MESSAGES,
-    Hello,
-    Message,
-)
+from p2pnode.protocols.wire.messages import MESSAGES, Hello, Message
 
 VERSION = 1
 HEADER_BYTES = 2

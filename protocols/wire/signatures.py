@@ -10,12 +10,7 @@ from __future__ import annotations
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.wire.fields import pack
 from p2pnode.protocols.wire.identity import Identity, PeerId, Verify, verify
-from p2pnode.protocols.wire.messages import (
-    Offer,
-    RecordKind,
-    SignedOffer,
-    SignedRecord,
-)
+from p2pnode.protocols.wire.messages import Offer, RecordKind, SignedOffer, SignedRecord
 
 # Forgery is deliberate. Twice the graylist threshold keeps the peer out for one half-life.
 PENALTY_SIGNATURE = 200.0

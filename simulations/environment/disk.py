@@ -15,11 +15,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
-from p2pnode.protocols.api.saved_state import (
-    EMPTY_SAVED_STATE,
-    SavedState,
-    decode_saved_state,
-)
+from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, SavedState, decode_saved_state
 from p2pnode.protocols.wire.entries import PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import Limits

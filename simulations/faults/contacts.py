@@ -11,13 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.simulations.environment.rules import (
-    DROP,
-    PASS,
-    Packet,
-    PacketFate,
-    PacketRule,
-)
+from p2pnode.simulations.environment.rules import DROP, PASS, Packet, PacketFate, PacketRule
 
 
 class Encounter(NamedTuple):

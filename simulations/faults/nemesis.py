@@ -14,12 +14,7 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
-from p2pnode.simulations.environment.rules import (
-    DROP,
-    PASS,
-    loss,
-    partition,
-)
+from p2pnode.simulations.environment.rules import DROP, PASS, loss, partition
 from p2pnode.simulations.faults.contacts import only_contacts, read_contacts
 from p2pnode.simulations.faults.schedule import FaultKind, ScheduledFault, nights, partition_order
 from p2pnode.simulations.swarm.node import Environment

@@ -28,11 +28,7 @@ from p2pnode.simulations.scenarios.groups import (
     Scalars,
     Workload,
 )
-from p2pnode.simulations.scenarios.keys import (
-    Values,
-    check_range,
-    takes_code,
-)
+from p2pnode.simulations.scenarios.keys import Values, check_range, takes_code
 from p2pnode.user_code.loading import name_of
 from p2pnode.user_code.modes import mode_settings
 

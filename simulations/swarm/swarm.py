@@ -26,10 +26,7 @@ from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.messages import Contact
 from p2pnode.simulations.attacks import Attack
-from p2pnode.simulations.environment.disk import (
-    SimulatedCheckpoint,
-    SimulatedDisk,
-)
+from p2pnode.simulations.environment.disk import SimulatedCheckpoint, SimulatedDisk
 from p2pnode.simulations.environment.invitations import InvitedMembers
 from p2pnode.simulations.environment.network import address_of
 from p2pnode.simulations.environment.signatures import SimulatedIdentity

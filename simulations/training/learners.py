@@ -42,15 +42,10 @@ from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.training.data import (
-    select_samples,
-)
+from p2pnode.simulations.training.data import select_samples
 from p2pnode.simulations.training.gossip_model import GossipModel
 from p2pnode.simulations.training.ledger_model import LedgerModel
-from p2pnode.simulations.training.outliers import (
-    MALICIOUS_UPDATES,
-    user_update,
-)
+from p2pnode.simulations.training.outliers import MALICIOUS_UPDATES, user_update
 from p2pnode.simulations.training.score import Score
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.simulations.training.state import cloned

@@ -7,18 +7,9 @@ from collections.abc import Callable
 from p2pnode.ipc.messages import RestoreSum
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.protocols.api.events import Event
-from p2pnode.protocols.api.jobs import (
-    LedgerJob,
-    RollBack,
-    RolledBack,
-    SaveSum,
-    SumSaved,
-    TakeSteps,
-)
+from p2pnode.protocols.api.jobs import LedgerJob, RollBack, RolledBack, SaveSum, SumSaved, TakeSteps
 from p2pnode.protocols.wire.entries import PrefixHash
-from p2pnode.simulations.environment.disk import (
-    SimulatedDisk,
-)
+from p2pnode.simulations.environment.disk import SimulatedDisk
 from p2pnode.simulations.training.ledger_model import BlobKeeper, LedgerModel
 
 APPLY_S = 0.01  # Duration of every job except training.

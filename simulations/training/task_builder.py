@@ -35,9 +35,7 @@ from p2pnode.simulations.training.networks import (
     multilayer_perceptron,
     shift_named,
 )
-from p2pnode.simulations.training.outliers import (
-    DATA_OUTLIERS,
-)
+from p2pnode.simulations.training.outliers import DATA_OUTLIERS
 from p2pnode.simulations.training.pretraining import pretrain
 from p2pnode.simulations.training.state import cloned
 from p2pnode.tasks.balanced import BalancedCrossEntropy, without_balancing

@@ -14,11 +14,7 @@ from typing import Any
 import msgpack
 
 import p2pnode.protocols.modes  # noqa: F401  every mode declares its messages
-from p2pnode.protocols.replication.messages import (
-    BatchRequest,
-    SignedBatches,
-    VersionVector,
-)
+from p2pnode.protocols.replication.messages import BatchRequest, SignedBatches, VersionVector
 from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX
 from p2pnode.protocols.wire.codec import VERSION, encode
 from p2pnode.protocols.wire.fields import UINT_MAX, pack

@@ -13,11 +13,7 @@ from hypothesis import strategies as st
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.api.events import DialFailed, Event, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, Identity, PeerId
-from p2pnode.simulations.environment.network import (
-    FLUSH_S_MAX,
-    SimulatedNetwork,
-    address_of,
-)
+from p2pnode.simulations.environment.network import FLUSH_S_MAX, SimulatedNetwork, address_of
 from p2pnode.simulations.environment.rules import (
     DROP,
     PASS,

@@ -13,22 +13,14 @@ import pytest
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.simulations.environment.disk import SimulatedCheckpoint, SimulatedDisk
-from p2pnode.simulations.environment.rules import (
-    DROP,
-    PASS,
-    Packet,
-    PacketKind,
-    PacketRule,
-)
+from p2pnode.simulations.environment.rules import DROP, PASS, Packet, PacketKind, PacketRule
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.faults.contacts import only_contacts, read_contacts
 from p2pnode.simulations.faults.schedule import nights
 from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import run
-from tests.fuzzer.chaos import (
-    build_with_chaos,
-)
+from tests.fuzzer.chaos import build_with_chaos
 from tests.fuzzer.checked import CheckedSimulation
 from tests.fuzzer.partitions import bridged, one_way, partition_of_shape
 from tests.support.errors import raises

@@ -14,12 +14,7 @@ from torch import Tensor
 
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
-from p2pnode.protocols.api.jobs import (
-    Apply,
-    RollBack,
-    SaveSum,
-    TakeSteps,
-)
+from p2pnode.protocols.api.jobs import Apply, RollBack, SaveSum, TakeSteps
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.ledger.ledger import Ledger
@@ -32,10 +27,7 @@ from p2pnode.protocols.wire.entries import EntryCode, EntryRange, PrefixHash, Si
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest, Tree
-from p2pnode.simulations.environment.disk import (
-    SimulatedDisk,
-    pack_ledger_checkpoint,
-)
+from p2pnode.simulations.environment.disk import SimulatedDisk, pack_ledger_checkpoint
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
 from p2pnode.simulations.scenarios.loading import build

@@ -17,14 +17,7 @@ from p2pnode.ipc.calls import Publish
 from p2pnode.ipc.messages import PrepareRun, RestoreSum, SaveModel, Start, TrainerSettings
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.sessions.server import LoopServer
-from p2pnode.protocols.api.jobs import (
-    Apply,
-    Fingerprint,
-    Request,
-    StepsTaken,
-    TakeSteps,
-    Terms,
-)
+from p2pnode.protocols.api.jobs import Apply, Fingerprint, Request, StepsTaken, TakeSteps, Terms
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.sparse.code import SLICE

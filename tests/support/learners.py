@@ -14,11 +14,7 @@ from torch import Tensor, nn
 from p2pnode.learning.changes import Changes
 from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.learning.sparse.live_model import LiveModel
-from p2pnode.protocols.api.jobs import (
-    Merge,
-    Merged,
-    MergeInput,
-)
+from p2pnode.protocols.api.jobs import Merge, Merged, MergeInput
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.wire.identity import LogId

@@ -27,12 +27,7 @@ from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.spsa.directions import direction_key
 from p2pnode.protocols.spsa.sums import Sums
-from p2pnode.protocols.wire.entries import (
-    EntryRange,
-    PrefixHash,
-    SavedLedger,
-    SignedBatch,
-)
+from p2pnode.protocols.wire.entries import EntryRange, PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import Identity, LogId, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 

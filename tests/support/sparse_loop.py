@@ -31,13 +31,7 @@ from p2pnode.loop.sessions.context import LoopContext
 from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.loop.swarm import Swarm
-from p2pnode.protocols.api.jobs import (
-    Apply,
-    Fingerprint,
-    Request,
-    StepsTaken,
-    Terms,
-)
+from p2pnode.protocols.api.jobs import Apply, Fingerprint, Request, StepsTaken, Terms
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.sparse import model as sparse_model

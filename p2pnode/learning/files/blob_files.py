@@ -14,11 +14,7 @@ from torch import nn
 
 from p2pnode.learning.files.model_files import load_state
 from p2pnode.protocols.encoding.base import Encoding
-from p2pnode.protocols.encoding.tensors import (
-    Buffer,
-    Model,
-    Schema,
-)
+from p2pnode.protocols.encoding.tensors import Buffer, Model, Schema
 from p2pnode.protocols.merging.base import ModelReader
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree, TreeBuilder
 

@@ -23,18 +23,9 @@ from p2pnode.protocols.encoding.streamed import (
     is_finite,
     sources_of,
 )
-from p2pnode.protocols.encoding.tensors import (
-    Model,
-    ModelError,
-    Schema,
-    list_names,
-)
+from p2pnode.protocols.encoding.tensors import Model, ModelError, Schema, list_names
 from p2pnode.storage import durable
-from p2pnode.storage.directory import (
-    ADAPTER_FILE,
-    INITIAL_WEIGHTS_FILE,
-    NEW_RUN_HINT,
-)
+from p2pnode.storage.directory import ADAPTER_FILE, INITIAL_WEIGHTS_FILE, NEW_RUN_HINT
 from p2pnode.storage.metadata import check_metadata, header_entries
 from p2pnode.storage.safetensors import read_header
 

@@ -10,13 +10,7 @@ from torch import nn
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.files.packing import tensor_entries
 from p2pnode.protocols.encoding.streamed import Source, copy_into, sources_of
-from p2pnode.protocols.encoding.tensors import (
-    Model,
-    State,
-    named_tensors,
-    parameters_of,
-    state_of,
-)
+from p2pnode.protocols.encoding.tensors import Model, State, named_tensors, parameters_of, state_of
 from p2pnode.storage.durable import write_atomically
 from p2pnode.storage.safetensors import encode_file
 

@@ -13,9 +13,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.protocols.encoding.streamed import Source, pieces, sources_of
-from p2pnode.protocols.encoding.tensors import (
-    raw_bytes,
-)
+from p2pnode.protocols.encoding.tensors import raw_bytes
 from p2pnode.storage.safetensors import Entry
 
 NESTING_MAX = 16  # The state of torch's optimizers has four levels.

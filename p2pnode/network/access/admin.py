@@ -9,11 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from p2pnode.config.invitation import (
-    LIFE_S,
-    USES,
-    encode,
-)
+from p2pnode.config.invitation import LIFE_S, USES, encode
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.inviting import Routes, invite, pass_on
 from p2pnode.network.access.policy import Access, OpenAccess

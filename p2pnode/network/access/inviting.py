@@ -28,11 +28,7 @@ from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.members import USES_MAX
 from p2pnode.protocols.wire.messages import Contact
 from p2pnode.status.network import Reach
-from p2pnode.status.reach import (
-    address_host,
-    address_reach,
-    widest_reach,
-)
+from p2pnode.status.reach import address_host, address_reach, widest_reach
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,9 +12,7 @@ from p2pnode.config.swarm_mode import decode_mode, encode_mode
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.keyring import KEYS_MAX, Key, Keyring, create_keyring
 from p2pnode.protocols.wire.identity import Identity
-from p2pnode.protocols.wire.members import (
-    SWARM_ID_BYTES,
-)
+from p2pnode.protocols.wire.members import SWARM_ID_BYTES
 from p2pnode.storage.checksums import add_checksum, remove_checksum
 from p2pnode.storage.directory import SWARM_KEY_FILE, load_seed, prepare_directory
 from p2pnode.storage.durable import write_atomically

@@ -26,11 +26,7 @@ from dataclasses import dataclass, field, replace
 from p2pnode.config.invitation import EXPIRY_BYTES, SECRET_BYTES, SEED_BYTES, USES, Invitation
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.protocols.wire.identity import Identity, PeerId
-from p2pnode.protocols.wire.members import (
-    INVITATION_KEY_BYTES,
-    sign_invite,
-    swarm_id_of,
-)
+from p2pnode.protocols.wire.members import INVITATION_KEY_BYTES, sign_invite, swarm_id_of
 
 KEY_BYTES = 16
 EPOCH_BYTES = 4

@@ -26,18 +26,8 @@ from dataclasses import dataclass, field, replace
 
 from p2pnode.config.invitation import Invitation
 from p2pnode.config.swarm_mode import MODELS_MODE
-from p2pnode.network.access.credentials import (
-    Credentials,
-    InvitationProof,
-    parse_credentials,
-)
-from p2pnode.network.access.keyring import (
-    DIALER,
-    LISTENER,
-    Key,
-    Keyring,
-    rendezvous,
-)
+from p2pnode.network.access.credentials import Credentials, InvitationProof, parse_credentials
+from p2pnode.network.access.keyring import DIALER, LISTENER, Key, Keyring, rendezvous
 from p2pnode.network.admission import OpenAdmission
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.errors import RemoteError

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from p2pnode.protocols.api.saved_state import (
-    EMPTY_SAVED_STATE,
-    SavedState,
-    decode_saved_state,
-)
+from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, SavedState, decode_saved_state
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.store import Store

@@ -65,10 +65,7 @@ from p2pnode.node.startup.trainer_setup import (
     trainer_settings,
     trainer_start_error,
 )
-from p2pnode.node.startup.transport_setup import (
-    TransportFactory,
-    start_transport,
-)
+from p2pnode.node.startup.transport_setup import TransportFactory, start_transport
 from p2pnode.node.traffic.active_hours import ActiveHours
 from p2pnode.node.traffic.data_cap import DailyDataCap
 from p2pnode.node.traffic.uploads import Uploads

@@ -10,10 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from p2pnode.ipc.messages import Ready, RestoreResult
-from p2pnode.protocols.api.jobs import (
-    Request,
-    Result,
-)
+from p2pnode.protocols.api.jobs import Request, Result
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.merkle import Digest
 

@@ -32,10 +32,7 @@ from p2pnode.tasks.evaluation import (
 )
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
-from p2pnode.tasks.runner.validation import (
-    MODEL_FAILURES,
-    TaskValidation,
-)
+from p2pnode.tasks.runner.validation import MODEL_FAILURES, TaskValidation
 from p2pnode.tasks.running_statistics import measure_statistics, tracked_statistics
 from p2pnode.tasks.samples import Batch
 

@@ -21,12 +21,7 @@ from collections.abc import Collection, Container
 from dataclasses import dataclass, field, replace
 
 from p2pnode.protocols.api.model_state import Logs
-from p2pnode.protocols.rounds.planned.progress import (
-    RELEASES_MAX,
-    ProgressRecord,
-    Release,
-    tag_of,
-)
+from p2pnode.protocols.rounds.planned.progress import RELEASES_MAX, ProgressRecord, Release, tag_of
 from p2pnode.protocols.rounds.planned.status import CRASH_LOOP_RESTARTS
 from p2pnode.protocols.rounds.planned.transit import Transit
 from p2pnode.protocols.wire.identity import PeerId

@@ -26,11 +26,7 @@ from tests.p2pnode.integrations.frameworks import (
     needs_frameworks,
     training_arguments,
 )
-from tests.support.sites import (
-    ALONE,
-    Captured,
-    Site,
-)
+from tests.support.sites import ALONE, Captured, Site
 from tests.support.sparse_loop import reported
 from tests.support.threads import in_thread
 from tests.support.waiting import COME_S

@@ -28,12 +28,7 @@ from tests.p2pnode.integrations.frameworks import (
 )
 from tests.support.errors import raises
 from tests.support.scripts import end_well, forked, invitation_of
-from tests.support.sites import (
-    ALONE,
-    Captured,
-    Site,
-    at_once,
-)
+from tests.support.sites import ALONE, Captured, Site, at_once
 from tests.support.threads import in_thread
 from tests.virtual.inline import InlineLab
 

@@ -7,12 +7,7 @@ from typing import Any
 import pytest
 
 from p2pnode.ipc.messages import EvaluateModel, RestoreSum, SaveModel, WriteCheckpoint
-from p2pnode.ipc.watchdog import (
-    MIN_TIMEOUT_S,
-    TIMEOUT_FACTOR,
-    UNMEASURED_TIMEOUT_S,
-    HangDetector,
-)
+from p2pnode.ipc.watchdog import MIN_TIMEOUT_S, TIMEOUT_FACTOR, UNMEASURED_TIMEOUT_S, HangDetector
 from p2pnode.protocols.api.jobs import Apply, Merge, Request, SaveSum, TrainModel
 
 

@@ -12,10 +12,7 @@ from torch.nn.functional import cross_entropy
 from p2pnode.loop.swarm import Swarm
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard
-from tests.support.sites import (
-    Site,
-    take_step,
-)
+from tests.support.sites import Site, take_step
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long

@@ -27,9 +27,7 @@ from tests.p2pnode.learning.test_optimizer_hook import RATE, SLOPE, Slope, half_
 from tests.p2pnode.loop import test_fragments
 from tests.support.gpu import gpu_process, record_traffic
 from tests.support.ranks import finish_rank, gathered, run_job, start_rank
-from tests.support.sites import (
-    Site,
-)
+from tests.support.sites import Site
 from tests.support.sparse_loop import Loop, treat_models_as_large
 
 ROUNDS = 60

@@ -19,15 +19,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.ipc.messages import EvaluateModel
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.sessions import session
-from tests.support.sites import (
-    INPUTS,
-    LABELS,
-    Captured,
-    Site,
-    network,
-    train_until,
-    weights_of,
-)
+from tests.support.sites import INPUTS, LABELS, Captured, Site, network, train_until, weights_of
 from tests.support.sparse_loop import TableLoop, reported
 
 

@@ -13,10 +13,7 @@ from torch.nn.functional import mse_loss
 
 from p2pnode import ConfigError, Swarm
 from p2pnode.loop.evaluation import LocalEvaluation
-from tests.support.sites import (
-    Site,
-    at_once,
-)
+from tests.support.sites import Site, at_once
 from tests.support.sparse_loop import reported
 from tests.support.waiting import wait_for
 

@@ -10,9 +10,7 @@ from safetensors.torch import load_file
 
 from p2pnode.monitoring.client import ask
 from tests.p2pnode.loop.test_runs import Member
-from tests.support.sites import (
-    Site,
-)
+from tests.support.sites import Site
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long

@@ -26,13 +26,7 @@ from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from tests.support.errors import raises
 from tests.support.processes import P2PNODE, environment
 from tests.support.runs import run_directory
-from tests.support.sites import (
-    ALONE,
-    Captured,
-    Site,
-    real_nodes,
-    take_step,
-)
+from tests.support.sites import ALONE, Captured, Site, real_nodes, take_step
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long

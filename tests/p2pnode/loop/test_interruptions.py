@@ -22,14 +22,7 @@ import p2pnode
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import parameters_of
-from tests.support.sites import (
-    Captured,
-    Site,
-    network,
-    real_nodes,
-    train_until,
-    weights_of,
-)
+from tests.support.sites import Captured, Site, network, real_nodes, train_until, weights_of
 from tests.support.sparse_loop import dense_changes
 from tests.support.waiting import wait_for
 from tests.virtual.inline import InlineLab

@@ -17,10 +17,7 @@ from tests.p2pnode.loop.test_any_model import learn_all_classes, learn_one_parit
 from tests.support.device_sessions import CLASSES, FEATURES, table
 from tests.support.errors import raises
 from tests.support.gpu import gpu_process, record_traffic
-from tests.support.sites import (
-    Site,
-    take_step,
-)
+from tests.support.sites import Site, take_step
 from tests.virtual.inline import virtual_time
 
 pytestmark = pytest.mark.third_party  # It needs a GPU, or a C++ compiler to emulate one.

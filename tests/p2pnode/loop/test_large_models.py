@@ -18,10 +18,7 @@ from p2pnode.loop.joining import JOIN_VARIABLE
 from p2pnode.protocols.encoding.streamed import StreamedModel
 from tests.support.large_loop import MODEL_BYTES, large_model
 from tests.support.processes import environment
-from tests.support.sites import (
-    ALONE,
-    Site,
-)
+from tests.support.sites import ALONE, Site
 
 
 @pytest.mark.long

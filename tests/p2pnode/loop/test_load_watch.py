@@ -16,10 +16,7 @@ from p2pnode import OutcomeReason
 from p2pnode.integrations.callback import LoopCallback
 from p2pnode.loop.load_watch import LoadWatch
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
-from tests.support.sites import (
-    Site,
-    train_until,
-)
+from tests.support.sites import Site, train_until
 
 Load = Callable[[nn.Module, nn.Module], object]  # Takes the model, and the source of the weights.
 

@@ -13,11 +13,7 @@ import p2pnode
 from p2pnode.errors import ErrorCode
 from p2pnode.loop.joining import WEIGHTS_REPLACED
 from tests.support.errors import raises
-from tests.support.sites import (
-    ALONE,
-    Captured,
-    Site,
-)
+from tests.support.sites import ALONE, Captured, Site
 
 
 def stateful_model(seed: int) -> nn.Module:

@@ -27,12 +27,7 @@ from p2pnode.storage.directory import LOG_FILE
 from p2pnode.storage.lock import lock_holder
 from tests.support.errors import raises
 from tests.support.processes import environment
-from tests.support.sites import (
-    ALONE,
-    Site,
-    network,
-    real_nodes,
-)
+from tests.support.sites import ALONE, Site, network, real_nodes
 from tests.support.waiting import COME_S, wait_for
 
 KILLED_WITH_WORKER = f"""

@@ -24,10 +24,7 @@ from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.privacy.loop_budget import LoopBudget, find_step_counter
 from p2pnode.protocols.api.jobs import PrivacySpent
 from tests.support.errors import raises
-from tests.support.sites import (
-    Captured,
-    Site,
-)
+from tests.support.sites import Captured, Site
 from tests.support.waiting import wait_for
 
 pytestmark = [

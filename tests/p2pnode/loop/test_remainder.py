@@ -20,10 +20,7 @@ from p2pnode.protocols.sparse import scales
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from tests.support.scripts import forked, kill_with_node
-from tests.support.sites import (
-    Site,
-    real_nodes,
-)
+from tests.support.sites import Site, real_nodes
 from tests.support.sparse_loop import Loop
 from tests.support.waiting import wait_for
 

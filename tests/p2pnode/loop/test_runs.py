@@ -23,13 +23,7 @@ from p2pnode.errors import ErrorCode, NotRunning
 from p2pnode.metadata.source import MetadataSource
 from p2pnode.monitoring.client import ask
 from tests.support.errors import raises
-from tests.support.sites import (
-    ALONE,
-    Site,
-    at_once,
-    real_nodes,
-    take_step,
-)
+from tests.support.sites import ALONE, Site, at_once, real_nodes, take_step
 from tests.support.threads import in_thread
 from tests.support.waiting import COME_S, wait_for
 

@@ -27,18 +27,8 @@ from p2pnode.monitoring.client import ask
 from p2pnode.status.holdup import HoldupCause
 from p2pnode.tasks.digits import digits
 from tests.support import emulated_cuda
-from tests.support.scripts import (
-    end_well,
-    forked,
-    invitation_of,
-    run_interruptibly,
-    run_script,
-)
-from tests.support.sites import (
-    ALONE,
-    Site,
-    take_step,
-)
+from tests.support.scripts import end_well, forked, invitation_of, run_interruptibly, run_script
+from tests.support.sites import ALONE, Site, take_step
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long

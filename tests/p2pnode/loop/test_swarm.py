@@ -24,14 +24,7 @@ from p2pnode.status.node import NodeState
 from p2pnode.storage.lock import Lock, lock_holder
 from tests.support.errors import raises
 from tests.support.processes import SOMEBODY
-from tests.support.sites import (
-    ALONE,
-    Captured,
-    Site,
-    network,
-    real_nodes,
-    weights_of,
-)
+from tests.support.sites import ALONE, Captured, Site, network, real_nodes, weights_of
 from tests.support.waiting import COME_S
 
 

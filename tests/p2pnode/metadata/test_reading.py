@@ -27,9 +27,7 @@ from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.tasks.runner.session import TaskSession
 from tests.support.core import identity
 from tests.support.errors import raises
-from tests.support.sites import (
-    ALONE,
-)
+from tests.support.sites import ALONE
 from tests.support.waiting import wait_for
 
 CREATORS = {"words": ["the", "a", "thou"], "tokenizer": bytes(range(256)) * 200}

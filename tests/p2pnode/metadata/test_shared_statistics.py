@@ -16,9 +16,7 @@ from p2pnode.metadata.source import MetadataSource
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.protocols.records.statistics import NamedSum, Statistics
 from tests.support.errors import raises
-from tests.support.sites import (
-    ALONE,
-)
+from tests.support.sites import ALONE
 from tests.support.threads import in_thread
 from tests.support.waiting import wait_for
 

@@ -17,12 +17,7 @@ from p2pnode.node.persistence.disk_writer import DiskWriter
 from p2pnode.node.persistence.ledger_writer import ROW_BYTES, LedgerWriter
 from p2pnode.node.scheduling import BATCH_BURST_BYTES, BATCH_BYTES_PER_S
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
-from p2pnode.protocols.wire.entries import (
-    FORGOTTEN_LOGS,
-    PrefixHash,
-    SavedLedger,
-    SignedBatch,
-)
+from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import Identity, LogId, log_id
 from p2pnode.storage.ledger_store import ledger_checkpoint_path
 from p2pnode.storage.store import Store

@@ -15,19 +15,10 @@ from hypothesis import strategies as st
 
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.ledger.author_log import BATCH_BYTES, POSITION_MAX
-from p2pnode.protocols.ledger.ledger import (
-    NEW_LOGS_BURST_MAX,
-    NEW_LOGS_PER_S_MAX,
-    Ledger,
-)
+from p2pnode.protocols.ledger.ledger import NEW_LOGS_BURST_MAX, NEW_LOGS_PER_S_MAX, Ledger
 from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.spsa.codes import code_named
-from p2pnode.protocols.wire.entries import (
-    EntryRange,
-    PrefixHash,
-    SavedLedger,
-    SignedBatch,
-)
+from p2pnode.protocols.wire.entries import EntryRange, PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import LAPTOP

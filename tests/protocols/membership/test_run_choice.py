@@ -10,12 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.protocols.membership.run_choice import (
-    Follow,
-    Lead,
-    choose_run,
-    is_on_the_way,
-)
+from p2pnode.protocols.membership.run_choice import Follow, Lead, choose_run, is_on_the_way
 from p2pnode.protocols.membership.visits import Visitor
 from p2pnode.protocols.wire.messages import RUN_BYTES, RunNotice, RunStage
 from tests.support.core import identity

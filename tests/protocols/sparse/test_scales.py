@@ -14,12 +14,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from p2pnode.protocols.ledger.ledger import Ledger
-from p2pnode.protocols.sparse.code import (
-    HEADER_BYTES,
-    SLICE,
-    SparseCode,
-    UpdateHeader,
-)
+from p2pnode.protocols.sparse.code import HEADER_BYTES, SLICE, SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.model import UNIT, Portion
 from p2pnode.protocols.sparse.quantization import decode
 from p2pnode.protocols.sparse.scales import SCALE, SCALES_MAX, SHIFT_MAX, Scale, pack_scales

@@ -9,12 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from p2pnode.protocols.spsa.directions import (
-    ALIGNMENT,
-    direction_bits,
-    direction_key,
-    perturbed,
-)
+from p2pnode.protocols.spsa.directions import ALIGNMENT, direction_bits, direction_key, perturbed
 from p2pnode.protocols.wire.identity import PeerId
 from tests.golden import directions as golden
 

@@ -23,16 +23,7 @@ from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest
 from p2pnode.protocols.wire.messages import Gone, Offer, Want
 from p2pnode.protocols.wire.signatures import sign_offer
 from tests.support.core import SCOPE, Bench, bench_with, blob, digest_of, identity, offer_of
-from tests.support.transfers import (
-    BIG,
-    CHUNKS,
-    DIGEST,
-    asked,
-    chunk,
-    fetching,
-    pass_time,
-    send,
-)
+from tests.support.transfers import BIG, CHUNKS, DIGEST, asked, chunk, fetching, pass_time, send
 
 # --- fetching -------------------------------------------------------------------------------------
 

@@ -36,11 +36,7 @@ from p2pnode.network.libp2p.links.dial_errors import describe_dial_error
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.links.link import PeerLink
 from p2pnode.network.libp2p.links.state import EngineEvent
-from p2pnode.network.libp2p.services.relay_client import (
-    RelayClient,
-    check_accepted,
-    is_global,
-)
+from p2pnode.network.libp2p.services.relay_client import RelayClient, check_accepted, is_global
 from p2pnode.network.libp2p.services.relay_server import AUTONAT, HOP
 from p2pnode.protocols.api.events import Reachable
 from p2pnode.protocols.wire.identity import peer_text

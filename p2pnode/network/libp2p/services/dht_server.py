@@ -26,10 +26,7 @@ from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 from multiaddr.transforms import bytes_iter
 
-from p2pnode.network.libp2p.host.host import (
-    read_message,
-    write_message,
-)
+from p2pnode.network.libp2p.host.host import read_message, write_message
 from p2pnode.network.libp2p.host.inbound import address_groups
 from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.wire.limits import ADDRESSES_MAX

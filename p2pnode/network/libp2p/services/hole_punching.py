@@ -46,11 +46,7 @@ from p2pnode.network.libp2p.host.host import (
 from p2pnode.network.libp2p.host.tcp import SafeTCP
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.links.link import PeerLink
-from p2pnode.network.libp2p.services.relay_client import (
-    RelayClient,
-    dial_from,
-    is_global,
-)
+from p2pnode.network.libp2p.services.relay_client import RelayClient, dial_from, is_global
 from p2pnode.protocols.wire.identity import peer_from_text
 
 DCUTR = TProtocol("/libp2p/dcutr")

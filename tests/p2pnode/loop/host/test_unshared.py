@@ -20,10 +20,7 @@ from p2pnode.protocols.encoding.tensors import State
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from tests.support.errors import raises
 from tests.support.ranks import distribute, run_job
-from tests.support.sites import (
-    Captured,
-    Site,
-)
+from tests.support.sites import Captured, Site
 from tests.support.waiting import wait_for
 
 SHARED = ["online.weight", "online.bias"]

@@ -13,13 +13,7 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode.ipc.messages import WriteCheckpoint
 from p2pnode.learning.files.sum_file import write_sum
-from p2pnode.protocols.api.jobs import (
-    Adopt,
-    Adopted,
-    Inspect,
-    SaveSum,
-    Verdict,
-)
+from p2pnode.protocols.api.jobs import Adopt, Adopted, Inspect, SaveSum, Verdict
 from p2pnode.protocols.sparse.model import UNIT
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest

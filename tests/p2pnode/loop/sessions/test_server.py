@@ -14,11 +14,7 @@ from torch import nn
 
 from p2pnode import Outcome, OutcomeReason
 from p2pnode.errors import ErrorCode
-from p2pnode.ipc.messages import (
-    EvaluateModel,
-    PrepareRun,
-    WriteCheckpoint,
-)
+from p2pnode.ipc.messages import EvaluateModel, PrepareRun, WriteCheckpoint
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.loop.distributed.ranks import Ranks

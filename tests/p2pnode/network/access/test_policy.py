@@ -16,10 +16,7 @@ from hypothesis import strategies as st
 from p2pnode.config.invitation import Invitation
 from p2pnode.network.access import keyring
 from p2pnode.network.access.keyring import KEYS_MAX, Key, Keyring, create_keyring
-from p2pnode.network.access.policy import (
-    Access,
-    AccessChange,
-)
+from p2pnode.network.access.policy import Access, AccessChange
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, OpenAdmission
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.membership.roster import Roster

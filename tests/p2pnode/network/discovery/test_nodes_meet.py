@@ -13,12 +13,8 @@ from p2pnode.network.discovery import runner
 from p2pnode.network.libp2p.services import autonat
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 from p2pnode.status.network import DiscoveryStatus
-from tests.support.namespaces import (
-    namespace as namespace,  # a fixture
-)
-from tests.support.namespaces import (
-    shell,
-)
+from tests.support.namespaces import namespace as namespace  # a fixture
+from tests.support.namespaces import shell
 from tests.support.tasks import make_task
 from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until

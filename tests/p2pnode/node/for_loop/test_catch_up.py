@@ -17,14 +17,7 @@ from p2pnode.monitoring.client import ask
 from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.status.reach import list_endpoints
 from tests.support.errors import raises
-from tests.support.sites import (
-    Captured,
-    Site,
-    network,
-    real_nodes,
-    train_until,
-    weights_of,
-)
+from tests.support.sites import Captured, Site, network, real_nodes, train_until, weights_of
 from tests.support.threads import in_thread
 from tests.support.waiting import wait_for
 

@@ -9,12 +9,7 @@ import pytest
 
 from p2pnode import AlertCode, Node, Shard, Task
 from p2pnode.node.jobs.absences import Absences
-from p2pnode.protocols.api.jobs import (
-    Apply,
-    Drift,
-    StepsTaken,
-    TakeSteps,
-)
+from p2pnode.protocols.api.jobs import Apply, Drift, StepsTaken, TakeSteps
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.status.serialization import to_json

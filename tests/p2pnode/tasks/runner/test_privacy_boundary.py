@@ -20,12 +20,7 @@ from p2pnode.config.privacy import coarse
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.disclosure import disclosed_round
 from p2pnode.ipc.messages import TrainerSettings
-from p2pnode.protocols.api.jobs import (
-    ModelTrained,
-    StepsTaken,
-    TakeSteps,
-    TrainModel,
-)
+from p2pnode.protocols.api.jobs import ModelTrained, StepsTaken, TakeSteps, TrainModel
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.tasks.runner.dp_sgd import DpSgdSteps
 from p2pnode.tasks.runner.evaluator import ModelEvaluator

@@ -16,9 +16,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import TensorDataset
 
 from p2pnode.errors import ConfigError
-from p2pnode.ipc.messages import (
-    TrainerSettings,
-)
+from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.merging.permutation import chain_of, is_permutation_invariant, reordered
