@@ -433,7 +433,7 @@ def _traffic_rows(status: NodeStatus) -> Iterator[Row]:
 def _format_downloads(downloads: Sequence[DownloadStatus]) -> str:
     done = sum(download.chunks for download in downloads)
     total = sum(download.chunks_total for download in downloads)
-    sources = {download.source for download in downloads if download.source}
+    sources = {peer for download in downloads for peer in download.sources}
     text = (
         f"{counted(len(downloads), 'model')}, {done} of {total} chunks, "
         f"from {counted(len(sources), 'peer')}"

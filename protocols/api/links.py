@@ -16,6 +16,7 @@ from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
+from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Contact, Hello, Neighbor, RecordKind, RunNotice, Trait
 
 PENALTY_FLOOD = 2.0  # Per frame above the rate limit, so fifty frames graylist a peer.
@@ -76,6 +77,8 @@ class ModelExchangeState:
     awaits_offer: bool = False  # The peer has requested our next model.
     offers: int = 0  # New offers received.
     merges: int = 0  # Models of this peer that were merged.
+    # Other authors' models that the peer can serve, oldest first.
+    haves: dict[Digest, None] = field(default_factory=dict)
     fetched_at: float | None = None  # When we last stored a chunk from the peer.
     served_at: float | None = None  # When we last served chunks to the peer.
     merged_at: float | None = None

@@ -638,6 +638,8 @@ class Core:
             parked=len(transfers.parked),
             fetching=tuple(map(download_status, transfers.unfinished)),
             blobs_held=len(self._refs),
+            chunks_late=transfers.late,
+            chunks_asked_again=transfers.duplicates,
             bulk=self._server.bulk,
             modes=tuple(mode.status() for mode in self._modes),
         )

@@ -87,7 +87,7 @@ class DownloadStatus:
     size: int  # The model's size in bytes.
     chunks: int  # Number of chunks received so far.
     chunks_total: int  # Number of chunks in the model.
-    source: str | None = None  # The id of the peer that serves it.
+    sources: tuple[str, ...] = ()  # The ids of the peers that serve it.
     parked: bool = False  # True while no peer has the missing chunks.
 
 
@@ -105,6 +105,8 @@ class CoreStatus:
         fetches: Number of running fetches.
         parked: Number of partial fetches that wait for a source.
         fetching: The running fetches, followed by the parked ones.
+        chunks_late: Chunks that arrived when they were no longer needed.
+        chunks_asked_again: Chunks requested from a second source because the first was slow.
         bulk: True if models may currently be fetched and served.
         modes: The status of each mode. Use `of` to look one up.
     """
@@ -127,6 +129,8 @@ class CoreStatus:
     parked: int
     fetching: tuple[DownloadStatus, ...]
     blobs_held: int
+    chunks_late: int
+    chunks_asked_again: int
     bulk: bool
     modes: tuple[object, ...]
 
@@ -165,6 +169,6 @@ def download_status(fetch: Fetch) -> DownloadStatus:
         size=fetch.size,
         chunks=fetch.stored,
         chunks_total=fetch.chunks,
-        source=peer_text(fetch.source.peer) if fetch.source else None,
-        parked=fetch.source is None,
+        sources=tuple(map(peer_text, fetch.sources)),
+        parked=not fetch.sources,
     )

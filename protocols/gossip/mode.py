@@ -31,7 +31,7 @@ from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.gossip.versions import PENALTY_EQUIVOCATED, MergedVersions, raise_sequence
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.messages import Gone, Message, SignedOffer
+from p2pnode.protocols.wire.messages import Gone, Have, Message, SignedOffer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +51,7 @@ class GossipStatus:
 class GossipMode(LearningMode):
     """The `models` mode. It resumes from `context.saved`."""
 
-    messages: frozenset[type] = frozenset({SignedOffer, Gone})
+    messages: frozenset[type] = frozenset({SignedOffer, Gone, Have})
     events: frozenset[type] = frozenset({ModelTrained, Merged, BulkAllowed, PauseModels, MergeOnly})
 
     def __init__(self, settings: GossipSettings, context: ModeContext) -> None:
@@ -93,6 +93,8 @@ class GossipMode(LearningMode):
                 self._on_offer(link, message, turn)
             case Gone(digest):
                 self._fetcher.on_gone(link, digest, turn)
+            case Have(digest):
+                self._fetcher.on_have(link, digest, turn)
 
     def on_event(self, event: Event, turn: Turn) -> None:
         match event:
@@ -146,7 +148,7 @@ class GossipMode(LearningMode):
             check_author(signed, self._context)
             self._merged.record_signed(offer)
             link.models.offers += 1
-            known = KnownOffer(signed, at=turn.now, age_s=0.0, since=turn.now)
+            known = KnownOffer(signed, at=turn.now, age_s=0.0, sources=[link.peer], since=turn.now)
             self._fetcher.add_offer(known, turn)
 
     def _on_equivocation(self, signed: SignedOffer, turn: Turn) -> None:

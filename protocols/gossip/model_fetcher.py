@@ -11,8 +11,8 @@ When a link breaks during a transfer, the author often has a newer model by the 
 partial fetch continues anyway, and the newer offer waits. Starting over with each newer model would
 never finish on a link that breaks more often than a transfer takes.
 
-* A fetch resumes as soon as the author, its only source, is an active peer again.
-* An author that answers `Gone` is not asked again, and the newer model is fetched at once.
+* A fetch resumes as soon as a former source is an active peer again.
+* A former source that answers `Gone` is not asked again, and the newer model is fetched at once.
 * A partial model is dropped when it is stale, or when a newer model of its author is complete.
 """
 
@@ -30,17 +30,21 @@ from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.transfer.fetch import Fetch, Requester
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import remember
-from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.protocols.wire.messages import Offer
+from p2pnode.protocols.wire.merkle import Digest, chunk_count
+from p2pnode.protocols.wire.messages import Have, Offer
 
 FETCH_LEAD = 2.0  # Older offers are fetched this many fetch durations before a merge. Not tuned.
 FETCH_TIME_SMOOTHING = 4  # The newest fetch contributes a quarter of the estimated duration.
 ROUNDS_FRESH = 3  # Rounds that a model may wait, since each merge takes a random subset.
+HAVES_MAX = 8  # Announced models remembered per peer. Not tuned.
 
 
 @dataclass(frozen=True, slots=True)
 class ModelRequest(Requester):
-    """Connects a fetch in `Transfers` with the offer that caused it."""
+    """Connects a fetch in `Transfers` with the offer that caused it.
+
+    While the fetch is parked, `known.sources` holds the peers that could resume it.
+    """
 
     fetcher: ModelFetcher
     known: KnownOffer
@@ -50,7 +54,7 @@ class ModelRequest(Requester):
         self.fetcher.on_fetched(self.known, turn.now - self.started_at, turn)
 
     def on_parked(self) -> None:
-        self.known.can_resume = False
+        self.known.sources.clear()
 
     def on_chunk_while_parked(self, peer: PeerId, turn: Turn) -> None:
         self.fetcher.on_chunk_while_parked(self.known, peer, turn)
@@ -70,6 +74,7 @@ class ModelFetcher:
 
     Attributes:
         candidates: The newest offer of each author that is not being fetched yet, oldest first.
+            Its only source is the author.
         ready: Complete models that wait for a merge, by author.
         paused: While True, no new fetch starts.
         deadline: When `start_fetches` must be called again.
@@ -78,6 +83,7 @@ class ModelFetcher:
     def __init__(self, context: ModeContext, merged: MergedVersions, merge_inputs_max: int) -> None:
         self._limits = context.limits
         self._randomness = context.randomness
+        self._active = context.active
         self._transfers = context.transfers
         self._server = context.server
         self._refs = context.refs
@@ -104,11 +110,13 @@ class ModelFetcher:
 
     def add_offer(self, known: KnownOffer, turn: Turn) -> None:
         """Record a new, verified offer, and fetch its model if there is room."""
-        unfinished = (self._fetching | self._parked).get(known.offer.digest)
-        if unfinished is not None and unfinished.offer.author == known.offer.author:
-            unfinished.can_resume = True
-        else:
+        author = known.offer.author
+        if not self._add_source(known.offer.digest, author, turn):
             self._add_candidate(known)
+            # The author probably still has an older model that others may be delivering slowly.
+            for digest, older in self._fetching.items():
+                if older.offer.author == author:
+                    self._transfers.add_sources(digest, [author], turn)
         self.start_fetches(turn)
 
     def _add_candidate(self, new: KnownOffer) -> None:
@@ -148,9 +156,10 @@ class ModelFetcher:
         if not self._server.bulk or self.paused:
             return
 
-        resumable = [digest for digest, known in self._parked.items() if known.can_resume]
+        resumable = [digest for digest, known in self._parked.items() if known.sources]
         for digest in resumable:
             self._resume(digest, turn)
+        self._prefer_returned_authors(turn)
         self._preempt_slow_fetches(turn)
         authors = self._authors_due(turn.now)
         busy = self._authors_fetching()
@@ -170,24 +179,54 @@ class ModelFetcher:
         self.deadline = older_due_at
         return recent
 
+    def _prefer_returned_authors(self, turn: Turn) -> None:
+        """Park a fetch that others deliver slowly if its author is back with a newer model."""
+        for fetch in list(self._transfers.fetching.values()):
+            if not isinstance(fetch.requester, ModelRequest):
+                continue
+            author = fetch.requester.known.offer.author
+            newer = self.candidates.get(author)
+            if newer is None or turn.now < fetch.started_at + self._limits.chunk_gap_s_max:
+                continue
+            if author not in fetch.sources:
+                self._park(fetch.digest, turn)
+                self._fetch(newer, turn)
+
     def _preempt_slow_fetches(self, turn: Turn) -> None:
-        """Park a very long fetch in favor of a waiting offer, even if it is making progress."""
+        """Keep a few slow sources, or a single peer, from occupying all slots.
+
+        A very long fetch is parked in favor of a waiting offer, even if it is making progress. If
+        one peer is the only source of every fetch, the newest of them is parked at once.
+        """
         if self._transfers.has_free_slot:
             return
         busy = self._authors_fetching()
-        waiting = self.candidates.keys() - self.ready.keys() - busy
+        waiting = [
+            known
+            for author, known in self.candidates.items()
+            if author not in self.ready and author not in busy
+        ]
         overlong = self._transfers.overlong(turn.now)
         if waiting and overlong is not None:
             self._park(overlong, turn)
+        sole_source = self._transfers.sole_source
+        others = [known for known in waiting if known.offer.author != sole_source]
+        if sole_source is not None and others and self._fetching:
+            self._park(next(reversed(self._fetching)), turn)
+            self._fetch(self._randomness.choice(others), turn)
 
     def _fetch(self, candidate: KnownOffer, turn: Turn) -> None:
         offer = candidate.offer
-        if offer.digest in self._parked and self._transfers.has_free_slot:
-            # Another author has offered the same bytes, but is not delivering them.
-            self._transfers.forget(offer.digest, turn)
-        if offer.digest in self._transfers:
-            return  # It is being fetched from another author or by another mode, and is incomplete.
-        if offer.digest in self._refs:
+        parked = self._parked.get(offer.digest)
+        if offer.digest in self._fetching:
+            # Another author offered the same bytes. This offer is taken once they are complete.
+            self._transfers.add_sources(offer.digest, [offer.author], turn)
+        elif parked is not None:
+            parked.add_source(offer.author)
+            self._resume(offer.digest, turn)
+        elif offer.digest in self._transfers:
+            return  # Another mode is fetching this blob, so it is not complete yet.
+        elif offer.digest in self._refs:
             self.candidates.pop(offer.author, None)
             self._add_ready(candidate, turn)
         elif self._transfers.room_for(offer.size, self._complete_bytes):
@@ -196,11 +235,14 @@ class ModelFetcher:
 
     def _start_transfer(self, candidate: KnownOffer, turn: Turn) -> None:
         offer = candidate.offer
+        for peer, link in self._active.items():
+            if offer.digest in link.models.haves:
+                candidate.add_source(peer)
         self._transfers.fetch(
             offer.digest,
             offer.size,
             ModelRequest(self, candidate, started_at=turn.now),
-            [offer.author],
+            candidate.sources,
             stale_at=self._stale_at(candidate),
             complete_bytes=self._complete_bytes,
             turn=turn,
@@ -213,14 +255,14 @@ class ModelFetcher:
         if self._is_full or not self._transfers.has_free_slot:
             return
         if author not in self._authors_fetching() and author not in self.ready:
-            self._transfers.resume(digest, [author], turn)
+            self._transfers.resume(digest, known.sources, turn)
 
     def _park(self, digest: Digest, turn: Turn) -> None:
-        """Park a fetch so that it resumes when there is room."""
-        self._transfers.set_aside(digest, turn)
+        """Park a fetch but keep its sources, so that it resumes when there is room."""
+        sources = self._transfers.set_aside(digest, turn)
         known = self._parked.get(digest)
         if known is not None:
-            known.can_resume = True
+            known.sources[:] = sources
 
     # Progress of fetches
 
@@ -236,17 +278,26 @@ class ModelFetcher:
             elif len(self.ready) >= self._ready_max:
                 self._release(next(iter(self.ready)), turn)
             self._add_ready(fetched, turn)
+            for link in self._active.values():
+                self._announce(link, offer, turn)
         self._refs.release(offer.digest, turn)  # The reference that the fetch held.
         self.start_fetches(turn)
 
     def on_chunk_while_parked(self, known: KnownOffer, peer: PeerId, turn: Turn) -> None:
-        """Let an author that delivered a late chunk resume the fetch."""
+        """Let a former source that delivered a late chunk resume the fetch."""
         if known.offer.digest in self._transfers.resumable_from(peer):
-            known.can_resume = True
+            known.add_source(peer)
         self.start_fetches(turn)
 
+    def on_have(self, link: Link, digest: Digest, turn: Turn) -> None:
+        """Record another source for a model. This does not start a new fetch of it."""
+        remember(link.models.haves, digest, None, HAVES_MAX)
+        if self._add_source(digest, link.peer, turn):
+            self.start_fetches(turn)
+
     def on_gone(self, link: Link, digest: Digest, turn: Turn) -> None:
-        """Forget the offer of a model that its author no longer has."""
+        """Remove a source that no longer has the model."""
+        link.models.haves.pop(digest, None)
         candidate = self.candidates.get(link.peer)
         if candidate is not None and candidate.offer.digest == digest:
             del self.candidates[link.peer]
@@ -261,31 +312,49 @@ class ModelFetcher:
             self._park(digest, turn)
 
     def peer_active(self, link: Link, turn: Turn) -> None:
-        """Resume fetches that the peer's last link interrupted."""
-        digests = self._transfers.resumable_from(link.peer)
-        interrupted = [known for digest, known in self._parked.items() if digest in digests]
-        for known in interrupted:
-            known.can_resume = True
-        if interrupted:
+        """Announce the ready models, and resume fetches that the peer's last link interrupted."""
+        offers = {known.offer.digest: known.offer for known in self.ready.values()}
+        for offer in list(offers.values())[:HAVES_MAX]:
+            self._announce(link, offer, turn)
+        resumed = [
+            self._add_source(digest, link.peer, turn)
+            for digest in self._transfers.resumable_from(link.peer)
+        ]
+        if any(resumed):
             self.start_fetches(turn)
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
         """Remove the peer as a source, and use any slots that this frees."""
         self.candidates.pop(peer, None)
         for known in self._parked.values():
-            if known.offer.author == peer:
-                known.can_resume = False
+            if peer in known.sources:
+                known.sources.remove(peer)
         self.start_fetches(turn)
 
+    def _add_source(self, digest: Digest, peer: PeerId, turn: Turn) -> bool:
+        """Add a source to a running or parked fetch. Return False if there is no such fetch."""
+        if digest in self._fetching:
+            self._transfers.add_sources(digest, [peer], turn)
+        elif parked := self._parked.get(digest):
+            parked.add_source(peer)
+        else:
+            return False
+        return True
+
     def _add_ready(self, fetched: KnownOffer, turn: Turn) -> None:
-        """Hold a model for a merge."""
+        """Hold a model for a merge, and serve it meanwhile: others may be fetching it too."""
         offer = fetched.offer
         assert offer.author not in self.ready, "at most one ready model per author"
         self.ready[offer.author] = replace(fetched, since=turn.now)
-        self._refs.keep(offer.digest)
+        self._server.serve(offer.digest, offer.size, turn.now)
 
     def _release(self, author: PeerId, turn: Turn) -> None:
-        self._refs.release(self.ready.pop(author).offer.digest, turn)
+        self._server.stop_serving(self.ready.pop(author).offer.digest, turn)
+
+    def _announce(self, link: Link, offer: Offer, turn: Turn) -> None:
+        is_large = chunk_count(offer.size) >= self._limits.have_chunks_min
+        if is_large and link.peer != offer.author and offer.digest not in link.models.haves:
+            turn.send(link.peer, Have(offer.digest))
 
     # Merging
 
@@ -295,7 +364,7 @@ class ModelFetcher:
         for author, known in list(self.ready.items()):
             if known.offer.digest in seen or not self._is_fresh(known, turn.now):
                 self._take_ready(author)
-                self._refs.release(known.offer.digest, turn)
+                self._server.stop_serving(known.offer.digest, turn)
             seen.add(known.offer.digest)
         authors = self._randomness.sample(list(self.ready), min(len(self.ready), count_max))
         chosen = tuple(self._take_ready(author) for author in authors)
@@ -312,7 +381,7 @@ class ModelFetcher:
         """Release the inputs of a finished merge, whether or not it was kept."""
         self._merging_bytes = 0
         for offer in inputs:
-            self._refs.release(offer.digest, turn)
+            self._server.stop_serving(offer.digest, turn)
 
     def _take_ready(self, author: PeerId) -> Offer:
         # It counts as merged from now on, because it may be offered again during the merge.

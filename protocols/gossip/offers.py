@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.learning_mode import ModeContext
+from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Offer, SignedOffer
 from p2pnode.protocols.wire.signatures import check_offer
 
@@ -37,15 +38,19 @@ class ReceivedOffer:
 
 @dataclass(slots=True)
 class KnownOffer(ReceivedOffer):
-    """A received offer on its way to a merge.
+    """A received offer, together with the peers that can serve its model.
 
     Attributes:
+        sources: The author, and any peers that announced the model with `Have`.
         since: When the offer began to wait for its fetch or, once fetched, for a merge.
-        can_resume: While its fetch is parked, True if the author is expected to deliver the rest.
     """
 
+    sources: list[PeerId]
     since: float
-    can_resume: bool = False
+
+    def add_source(self, peer: PeerId) -> None:
+        if peer not in self.sources:
+            self.sources.append(peer)
 
 
 def bad_offer(reason: str) -> RemoteError:

@@ -1,4 +1,4 @@
-"""Move blobs between peers in verified chunks, also across broken links.
+"""Move blobs between peers in verified chunks, from several sources and across broken links.
 
 Blobs are known only by their digest; their bytes stay with the driver.
 """

@@ -1,4 +1,4 @@
-"""Serve blobs to peers: recent local models, and other blobs that a mode shares.
+"""Serve blobs to peers: recent local models, and fetched models that are stored anyway.
 
 A node may publish faster than its peers can fetch. If each new model replaced the previous one, a
 transfer that lasts several rounds would never finish. So a model stays available while a peer is

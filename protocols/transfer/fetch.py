@@ -1,13 +1,18 @@
 """Schedule the chunk requests for one blob. `transfers` sends them and verifies the answers.
 
-A fetch has one source at a time. Its window is the number of chunks that the source delivers in
-`window_s` plus a round trip, up to `window_chunks`. After a broken link, the window restarts at the
-number of chunks that the link delivered. Otherwise, on short-lived links, whole windows would be
-requested in vain and use up the peer's serving quota.
+Each source has its own window: the chunks that it delivers in `window_s` plus a round trip, up to
+`window_chunks`. A fast source therefore takes more of the work, and a slow one delays little. After
+a broken link, the window restarts at the number of chunks that the link delivered. Otherwise, on
+short-lived links, whole windows would be requested in vain and use up the peer's serving quota.
 
 Timeouts follow from each link's measured speed (`LinkSpeed`), so a dead source on a fast link is
-noticed within seconds while a slow link gets its time. A silent source without a fallback is asked
+noticed within seconds while a slow link gets its time. If the only source falls silent, it is asked
 once more for a single chunk, since a busy peer may have dropped the request.
+
+When every chunk has been requested, an idle source is asked for half of those that the slowest
+source still has pending (the *endgame*). No chunk is requested from more than two sources at once.
+
+Based on BitTorrent's pipelined requests and endgame mode, and on Bitswap's want lists.
 """
 
 from __future__ import annotations
@@ -24,11 +29,18 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, chunk_count
 
-RANGES_MAX = 4  # Requests sent at a time; a server queues only a few.
+RANGES_MAX = 4  # Requests sent to one source at a time; a server queues only a few.
 # A window is refilled when it is half empty, or has this much room. What is still pending then must
 # keep the link busy for a round trip.
 REFILL_CHUNKS = 4
 WITHHOLD_TIMEOUTS = 4  # For this many timeouts, a source may deliver only other blobs.
+
+# States of a chunk.
+_MISSING = 0
+_REQUESTED = 1
+_STORED = 2
+# After this delay, an idle source helps with the last chunks. Not tuned.
+ENDGAME_S = 2.0
 
 
 @dataclass(slots=True)
@@ -37,7 +49,8 @@ class FetchSource:
 
     Attributes:
         active_at: When it last delivered a chunk of this blob, or was first asked for one.
-        requested: Chunks that were requested from it and have not arrived yet.
+        requested: Chunks that were requested from it and are not stored yet.
+        late: Requested chunks that another source has delivered since. They will still arrive.
         total_requested: All chunks ever requested from it, for its serving quota.
         queued_ahead: Chunks pending on its link at `active_at`. They may all arrive first.
         pace_s: Smoothed seconds per chunk.
@@ -46,10 +59,10 @@ class FetchSource:
         retried: True if it was asked again after a timeout, and has not delivered since.
     """
 
-    peer: PeerId
     active_at: float
     speed: LinkSpeed
     requested: set[int] = field(default_factory=set)
+    late: int = 0
     total_requested: int = 0
     queued_ahead: int = 0
     pace_s: float | None = None
@@ -60,7 +73,7 @@ class FetchSource:
     @property
     def pending(self) -> int:
         """Number of chunks that are expected from this source."""
-        return len(self.requested)
+        return len(self.requested) + self.late
 
     def on_request(self, first: int, count: int, now: float) -> None:
         if not self.pending:
@@ -70,8 +83,7 @@ class FetchSource:
         self.requested.update(range(first, first + count))
         self.total_requested += count
 
-    def on_chunk(self, index: int, now: float) -> None:
-        self.requested.remove(index)
+    def on_chunk(self, now: float) -> None:
         self.retried = False
         self.speed.on_chunk(now)
         self.queued_ahead = self.speed.pending
@@ -107,8 +119,7 @@ class Fetch:
         started_at: When the fetch was last started or resumed.
         chunks: Number of chunks in the blob.
         stored: Number of verified chunks.
-        source: The peer from which chunks are requested. None while the fetch is parked.
-        fallbacks: Other peers that have the blob, in the order in which they replace `source`.
+        duplicates: Number of chunks that were requested from a second source.
         former: Sources that may return after a broken link, or whose quota is used up.
     """
 
@@ -129,11 +140,11 @@ class Fetch:
         self.started_at = started_at
         self.chunks = chunk_count(size)
         self.stored = 0
-        self.source: FetchSource | None = None
-        self.fallbacks: list[PeerId] = []
+        self.duplicates = 0
+        self.sources: dict[PeerId, FetchSource] = {}
         self.former: dict[PeerId, FetchSource] = {}
         self._limits = limits
-        self._is_stored = bytearray(self.chunks)
+        self._states = bytearray(self.chunks)
         self._quota = self.chunks * limits.serve_factor_max  # What one peer will serve.
 
     @property
@@ -143,8 +154,12 @@ class Fetch:
 
     @property
     def deadline(self) -> float:
-        """When the source times out, or the fetch expires."""
-        return min(self.expires_at, self.timeout_at)
+        """When a source times out, an idle source should help another, or the fetch expires."""
+        deadline = self.expires_at
+        for source in self.sources.values():
+            due_at = self._timeout_at(source) if source.pending else self._plan_endgame(source)[0]
+            deadline = min(deadline, due_at)
+        return deadline
 
     def resume(self, now: float) -> None:
         """Restart the time limit of a fetch that was parked."""
@@ -153,77 +168,81 @@ class Fetch:
     def slept(self, seconds: float) -> None:
         """Postpone the timeouts by the time for which this node was suspended."""
         self.started_at += seconds
-        if self.source is not None:
-            self.source.active_at += seconds
+        for source in self.sources.values():
+            source.active_at += seconds
 
-    # The source
+    # Sources
 
-    def is_source(self, peer: PeerId) -> bool:
-        return self.source is not None and self.source.peer == peer
-
-    def set_source(self, peer: PeerId, now: float, speed: LinkSpeed) -> None:
-        """Make `peer` the source, unless its quota is used up."""
-        assert self.source is None, "one source at a time"
-        source = self.former.get(peer) or FetchSource(peer, now, speed)
+    def add_source(self, peer: PeerId, now: float, speed: LinkSpeed) -> None:
+        """Add `peer` as a source, unless its quota is used up."""
+        if peer in self.sources:
+            return
+        source = self.former.get(peer) or FetchSource(now, speed)
         source.speed = speed
         if source.total_requested < self._quota:
             self.former.pop(peer, None)
-            self.source = source
+            self.sources[peer] = source
 
-    def remove_peer(self, peer: PeerId, *, may_return: bool) -> int:
-        """Remove the source or a fallback, and return the number of chunks that it had pending."""
-        if peer in self.fallbacks:
-            self.fallbacks.remove(peer)
-        source = self.source
-        if source is None or source.peer != peer:
+    def remove_source(self, peer: PeerId, *, may_return: bool) -> int:
+        """Remove `peer` as a source, and return the number of chunks that it had pending."""
+        source = self.sources.pop(peer, None)
+        if source is None:
             if not may_return:
                 self.former.pop(peer, None)
             return 0
-        self.source = None
+        for index in source.requested:
+            if not self._num_requests(index):
+                self._states[index] = _MISSING
         pending = source.pending
         source.requested = set()
+        source.late = 0
         source.speed.on_abandoned(pending)
         if may_return:
             remember(self.former, peer, source, self._limits.links_max)
         return pending
 
     def on_link_lost(self, peer: PeerId) -> None:
-        """Remove a peer whose link broke. Its pending chunks are lost."""
-        source = self.source
-        if source is not None and source.peer == peer:
-            if source.requested:
-                source.window_cap = max(1, source.delivered)
-            source.delivered = 0
+        """Remove a source whose link broke. Its pending chunks are lost."""
+        source = self.sources[peer]
+        if source.requested:
+            source.window_cap = max(1, source.delivered)
+        source.delivered = 0
         # A blob of one chunk leaves nothing to resume.
-        self.remove_peer(peer, may_return=self.chunks > 1)
+        self.remove_source(peer, may_return=self.chunks > 1)
 
-    def retry(self, source: FetchSource, now: float) -> int | None:
-        """Give the silent source a second chance with a window of one, if there is no fallback.
+    def retry(self, peer: PeerId, now: float) -> int | None:
+        """Give a silent source a second chance with a window of one, if it is the only source.
 
         Returns:
             The number of chunks that it had pending and may still send, or None for no retry.
         """
-        if self.fallbacks or source.retried or source.total_requested >= self._quota:
+        source = self.sources[peer]
+        if len(self.sources) > 1 or source.retried or source.total_requested >= self._quota:
             return None
-        pending = self.remove_peer(source.peer, may_return=True)
-        self.set_source(source.peer, now, source.speed)
+        pending = self.remove_source(peer, may_return=True)
+        self.add_source(peer, now, source.speed)
         source.retried = True
         source.delivered = 0
         source.window_cap = 1
         return pending
 
-    def remove_exhausted_source(self) -> None:
-        """Remove the source if it has delivered its whole quota."""
-        source = self.source
-        if source is not None and not source.pending and source.total_requested >= self._quota:
-            self.remove_peer(source.peer, may_return=True)
+    def exhausted_sources(self) -> list[PeerId]:
+        """Return the sources that have delivered their whole quota."""
+        return [
+            peer
+            for peer, source in self.sources.items()
+            if not source.pending and source.total_requested >= self._quota
+        ]
 
-    @property
-    def timeout_at(self) -> float:
-        """When the source's link has been silent, or has carried only other blobs, for too long."""
-        source = self.source
-        if source is None:
-            return math.inf
+    def overdue_sources(self, now: float) -> list[PeerId]:
+        return [
+            peer
+            for peer, source in self.sources.items()
+            if source.pending and now >= self._timeout_at(source)
+        ]
+
+    def _timeout_at(self, source: FetchSource) -> float:
+        """Return when the link has been silent, or has carried only other blobs, for too long."""
         speed = source.speed
         timeout_s = speed.timeout_s(self._limits, min(self.size, CHUNK_BYTES))
         silent_at = max(source.active_at, speed.active_at) + timeout_s
@@ -235,38 +254,85 @@ class Fetch:
 
     def needs(self, index: int) -> bool:
         """Return True if chunk `index` exists and is not stored yet."""
-        return index < self.chunks and not self._is_stored[index]
+        return index < self.chunks and self._states[index] != _STORED
 
     def mark_stored(self, index: int) -> None:
-        """Record a verified chunk."""
-        self._is_stored[index] = True
+        """Record a verified chunk. Other sources that were asked for it will send it late."""
+        self._states[index] = _STORED
         self.stored += 1
+        for source in self.sources.values():
+            if index in source.requested:
+                source.requested.remove(index)
+                source.late += 1
 
-    def next_requests(self, source: FetchSource, now: float) -> list[tuple[int, int]]:
-        """Return the (first, count) ranges to request from the source, and record them as sent."""
+    def accept_late(self, peer: PeerId, now: float) -> bool:
+        """Record a late chunk from `peer`. Return False if none was expected."""
+        source = self.sources.get(peer)
+        if source is None or not source.late:
+            return False
+        source.late -= 1
+        source.on_chunk(now)
+        return True
+
+    def next_requests(self, peer: PeerId, now: float) -> list[tuple[int, int]]:
+        """Return the (first, count) ranges to request from `peer`, and record them as sent."""
+        source = self.sources[peer]
         window = self._window(source)
         if source.pending > max(window // 2, window - REFILL_CHUNKS):
             return []
         room = min(window - source.pending, self._quota - source.total_requested)
-        missing = (
-            index
-            for index, is_stored in enumerate(self._is_stored)
-            if not is_stored and index not in source.requested
-        )
+        missing = (index for index, state in enumerate(self._states) if state == _MISSING)
         ranges = _to_ranges(islice(missing, room))[:RANGES_MAX]
+        if not source.pending and not ranges and room:
+            due_at, stragglers = self._plan_endgame(source)
+            if now >= due_at:
+                ranges = _to_ranges(stragglers[-room:])[-RANGES_MAX:]
+                self.duplicates += sum(count for _, count in ranges)
         for first, count in ranges:
             source.on_request(first, count, now)
+            self._states[first : first + count] = [_REQUESTED] * count
         return ranges
+
+    def _num_requests(self, index: int) -> int:
+        return sum(index in source.requested for source in self.sources.values())
 
     def _window(self, source: FetchSource) -> int:
         largest = self._limits.window_chunks
         if source.window_cap is not None:
             largest = min(largest, max(source.window_cap, source.delivered))
+        is_only_source = len(self.sources) == 1
+        if source.pace_s is None:
+            return largest if is_only_source else max(1, largest // 4)
         horizon_s = self._limits.window_s + source.speed.round_trip_s
-        if source.pace_s is None or source.pace_s * largest <= horizon_s:
+        if source.pace_s * largest <= horizon_s:
             return largest
         # With two chunks, the next one is already in flight while the first arrives.
-        return max(min(2, largest), int(horizon_s / source.pace_s))
+        smallest = min(2, largest) if is_only_source else 1
+        return max(smallest, int(horizon_s / source.pace_s))
+
+    def _plan_endgame(self, idle: FetchSource) -> tuple[float, list[int]]:
+        """Return when `idle` should help the slowest source, and with which chunks.
+
+        It takes the second half of the chunks that only that source was asked for. Helping
+        transfers chunks twice, so it waits for a silence unless the source is less than half as
+        fast as `idle`.
+        """
+        wait_s = max(ENDGAME_S, 2 * (idle.pace_s or 0.0))
+        earliest = math.inf
+        stragglers: list[int] = []
+        for source in self.sources.values():
+            chunks = [index for index in sorted(source.requested) if self._num_requests(index) == 1]
+            pace_s = source.pace_s or 0.0
+            is_slow = (
+                idle.pace_s is not None
+                and pace_s > 2 * idle.pace_s
+                and source.pending * pace_s > wait_s
+            )
+            due_at = source.active_at if is_slow else source.active_at + wait_s
+            if chunks and due_at < earliest:
+                earliest = due_at
+                stragglers = chunks[len(chunks) // 2 :]
+        return earliest, stragglers
 
 
 def _to_ranges(indices: Iterable[int]) -> list[tuple[int, int]]:

@@ -1,6 +1,6 @@
 """Download blobs in verified chunks. Nothing is pushed: memory is spent only on requested blobs.
 
-There is one fetch per digest, which uses one source until that fails. Each chunk is verified
+There is one fetch per digest, which draws on all of its sources at once. Each chunk is verified
 against the digest before it is stored, and an unrequested chunk is a protocol violation. A broken
 link or a silent source costs only the chunks that it had pending.
 
@@ -21,7 +21,7 @@ from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.transfer.blob_refs import BlobRefs
-from p2pnode.protocols.transfer.fetch import Fetch, FetchSource, Requester
+from p2pnode.protocols.transfer.fetch import Fetch, Requester
 from p2pnode.protocols.transfer.link_speed import LinkSpeed
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
@@ -58,6 +58,8 @@ class Transfers:
     Attributes:
         fetching: Running fetches. Other classes only read this.
         parked: Fetches that wait for a source, oldest first. Other classes only read this.
+        late: Number of chunks that arrived when they were no longer needed.
+        duplicates: Number of chunks that were requested from a second source.
     """
 
     def __init__(self, limits: Limits, refs: BlobRefs, leaf_of: ChunkHash = chunk_hash) -> None:
@@ -71,6 +73,8 @@ class Transfers:
         self._stalling: dict[tuple[PeerId, Digest], float] = {}
         self.fetching: dict[Digest, Fetch] = {}
         self.parked: dict[Digest, Fetch] = {}
+        self.late = 0
+        self.duplicates = 0
 
     def __contains__(self, digest: Digest) -> bool:
         """Return True if any requester has a running or parked fetch of this blob."""
@@ -85,6 +89,14 @@ class Transfers:
     def has_free_slot(self) -> bool:
         """True if one more fetch may run. A parked fetch needs no further bytes, only a slot."""
         return len(self.fetching) < self._limits.fetches_max
+
+    @property
+    def sole_source(self) -> PeerId | None:
+        """The peer that occupies all slots on its own, provided there are several slots."""
+        if self.has_free_slot or len(self.fetching) < 2:
+            return None
+        sources = {peer for fetch in self.fetching.values() for peer in fetch.sources}
+        return sources.pop() if len(sources) == 1 else None
 
     def room_for(self, size: int, complete_bytes: int) -> bool:
         """Return True if a fetch of `size` bytes may start while the caller holds more blobs."""
@@ -123,7 +135,7 @@ class Transfers:
             digest: The blob's Merkle root.
             size: The blob's size in bytes.
             requester: Is notified of the outcome.
-            sources: Peers that have the blob; at least one. They are tried in this order.
+            sources: Peers that have the blob; at least one.
             stale_at: When the blob becomes useless.
             complete_bytes: Size of the complete blobs that the caller still holds.
             turn: Collects the effects.
@@ -145,20 +157,21 @@ class Transfers:
         self.add_sources(digest, sources, turn)
 
     def add_sources(self, digest: Digest, peers: Iterable[PeerId], turn: Turn) -> None:
-        """Add peers that can continue a running fetch if its source fails."""
+        """Add sources to a running fetch."""
         fetch = self.fetching[digest]
         for peer in peers:
-            if not fetch.is_source(peer) and peer not in fetch.fallbacks:
-                fetch.fallbacks.append(peer)
+            speed = self._speeds.setdefault(peer, LinkSpeed(turn.now))
+            fetch.add_source(peer, turn.now, speed)
         self._send_requests(fetch, turn)
 
-    def set_aside(self, digest: Digest, turn: Turn) -> None:
-        """Park a running fetch."""
+    def set_aside(self, digest: Digest, turn: Turn) -> tuple[PeerId, ...]:
+        """Park a running fetch, and return the sources that could continue it."""
         fetch = self.fetching[digest]
-        if fetch.source is not None:
-            self._remove_source(fetch, fetch.source.peer, may_return=True)
-        fetch.fallbacks.clear()
+        sources = tuple(fetch.sources)
+        for peer in sources:
+            self._remove_source(fetch, peer, may_return=True)
         self._park(fetch, turn)
+        return sources
 
     def forget(self, digest: Digest, turn: Turn) -> None:
         """Drop a running or parked fetch, without notifying its requester."""
@@ -183,14 +196,15 @@ class Transfers:
         """Remove a source that no longer has the blob. Even a late answer is not a stall."""
         self._stalling.pop((peer, digest), None)
         fetch = self.fetching.get(digest)
-        if fetch is not None:
+        if fetch is not None and peer in fetch.sources:
             self._continue_without(fetch, peer, turn)
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
         """Remove a disconnected peer from all fetches."""
         for fetch in list(self.fetching.values()):
-            fetch.on_link_lost(peer)
-            self._send_requests(fetch, turn)
+            if peer in fetch.sources:
+                fetch.on_link_lost(peer)
+                self._send_requests(fetch, turn)
         self._speeds.pop(peer, None)
         for table in (self._expected, self._stalling):
             for source, digest in list(table):
@@ -201,25 +215,26 @@ class Transfers:
         """Process a chunk, and return its fetch if that is now complete."""
         peer = link.peer
         fetch = self.fetching.get(chunk.digest) or self.parked.get(chunk.digest)
-        source = fetch.source if fetch and fetch.is_source(peer) else None
+        source = fetch.sources.get(peer) if fetch else None
         is_awaited = source is not None and chunk.index in source.requested
         if not is_awaited:
             self._on_unawaited_chunk(peer, chunk.digest, turn)
-        if fetch is None or not (is_awaited or fetch.needs(chunk.index)):
+        if fetch is None or not fetch.needs(chunk.index):
+            self.late += 1
             return None
         leaf_hash = self._verify(fetch, chunk, peer, turn)
         if leaf_hash is None:
             return None
 
+        link.models.fetched_at = turn.now
         if source is not None and is_awaited:
-            source.on_chunk(chunk.index, turn.now)
+            source.on_chunk(turn.now)
+            source.requested.remove(chunk.index)
             source.speed.round_trip_s = link.round_trip_s or 0.0
             self._expect(peer, fetch.digest, REPEATS_MAX)
-        if fetch.needs(chunk.index):  # A former source may have delivered it meanwhile.
-            link.models.fetched_at = turn.now
-            fetch.mark_stored(chunk.index)
-            offset = chunk.index * CHUNK_BYTES
-            turn.add(WriteChunk(fetch.digest, fetch.size, offset, chunk.data, leaf_hash))
+        fetch.mark_stored(chunk.index)
+        offset = chunk.index * CHUNK_BYTES
+        turn.add(WriteChunk(fetch.digest, fetch.size, offset, chunk.data, leaf_hash))
         if fetch.stored == fetch.chunks:
             self._end(fetch.digest)
             return fetch
@@ -241,14 +256,18 @@ class Transfers:
 
     def _on_unawaited_chunk(self, peer: PeerId, digest: Digest, turn: Turn) -> None:
         """Account for a late or repeated chunk. Raise `RemoteError` for any other."""
-        expected = self._expected.pop((peer, digest), 0)
-        if not expected:
-            raise RemoteError("unrequested chunk", PENALTY_UNASKED_CHUNK, code=Violation.UNEXPECTED)
-        if expected > 1:
-            self._expected[peer, digest] = expected - 1
+        fetch = self.fetching.get(digest)
+        # Count it against the source's pending chunks first, or those would never reach zero.
+        if fetch is None or not fetch.accept_late(peer, turn.now):
+            expected = self._expected.pop((peer, digest), 0)
+            if not expected:
+                reason = "unrequested chunk"
+                raise RemoteError(reason, PENALTY_UNASKED_CHUNK, code=Violation.UNEXPECTED)
+            if expected > 1:
+                self._expected[peer, digest] = expected - 1
         was_stalling = self._stalling.pop((peer, digest), None) is not None
-        if was_stalling and digest in self.fetching:
-            self.add_sources(digest, [peer], turn)
+        if fetch is not None:
+            self.add_sources(digest, [peer] if was_stalling else [], turn)
 
     # Timers
 
@@ -266,8 +285,8 @@ class Transfers:
             if turn.now >= fetch.expires_at:
                 self._give_up(fetch, "a model took too long", turn)
                 continue
-            if fetch.source is not None and turn.now >= fetch.timeout_at:
-                self._on_timeout(fetch, fetch.source, turn.now)
+            for peer in fetch.overdue_sources(turn.now):
+                self._on_timeout(fetch, peer, turn.now)
             self._send_requests(fetch, turn)
         stalled = [key for key, due_at in self._stalling.items() if turn.now >= due_at]
         for key in stalled:
@@ -285,14 +304,13 @@ class Transfers:
             fetch.slept(seconds)
         self._stalling = {key: due_at + seconds for key, due_at in self._stalling.items()}
 
-    def _on_timeout(self, fetch: Fetch, source: FetchSource, now: float) -> None:
+    def _on_timeout(self, fetch: Fetch, peer: PeerId, now: float) -> None:
         """Retry or replace a silent source. It is penalized only after `chunk_gap_s_max`."""
-        peer = source.peer
-        pending = fetch.retry(source, now)
+        pending = fetch.retry(peer, now)
         if pending is not None:
             self._expect(peer, fetch.digest, pending)
             return
-        penalty_at = max(now, source.active_at + self._limits.chunk_gap_s_max)
+        penalty_at = max(now, fetch.sources[peer].active_at + self._limits.chunk_gap_s_max)
         self._remove_source(fetch, peer, may_return=now < penalty_at)
         remember(self._stalling, (peer, fetch.digest), penalty_at, LATE_FETCHES_MAX)
 
@@ -303,17 +321,16 @@ class Transfers:
         return sum(fetch.size for fetch in self.unfinished)
 
     def _send_requests(self, fetch: Fetch, turn: Turn) -> None:
-        """Fill the window. Replace a missing source with a fallback, or else park the fetch."""
-        fetch.remove_exhausted_source()
-        while fetch.source is None and fetch.fallbacks:
-            peer = fetch.fallbacks.pop(0)
-            speed = self._speeds.setdefault(peer, LinkSpeed(turn.now))
-            fetch.set_source(peer, turn.now, speed)
-        if fetch.source is None:
+        """Fill each source's window, or park the fetch if it has no source left."""
+        duplicates_before = fetch.duplicates
+        for peer in list(fetch.sources):
+            for first, count in fetch.next_requests(peer, turn.now):
+                turn.send(peer, Want(fetch.digest, first, count))
+        self.duplicates += fetch.duplicates - duplicates_before
+        for peer in fetch.exhausted_sources():
+            fetch.remove_source(peer, may_return=True)
+        if not fetch.sources:
             self._park(fetch, turn)
-            return
-        for first, count in fetch.next_requests(fetch.source, turn.now):
-            turn.send(fetch.source.peer, Want(fetch.digest, first, count))
 
     def _continue_without(self, fetch: Fetch, peer: PeerId, turn: Turn) -> None:
         self._remove_source(fetch, peer)
@@ -322,7 +339,7 @@ class Transfers:
 
     def _remove_source(self, fetch: Fetch, peer: PeerId, *, may_return: bool = False) -> None:
         """Remove a source whose link is still up, so its pending chunks may yet arrive."""
-        pending = fetch.remove_peer(peer, may_return=may_return)
+        pending = fetch.remove_source(peer, may_return=may_return)
         self._expect(peer, fetch.digest, pending)
 
     def _expect(self, peer: PeerId, digest: Digest, chunks: int) -> None:
@@ -350,5 +367,5 @@ class Transfers:
 
     def _end(self, digest: Digest) -> None:
         fetch = self.parked.pop(digest, None) or self.fetching.pop(digest)
-        if fetch.source is not None:
-            self._remove_source(fetch, fetch.source.peer)
+        for peer in list(fetch.sources):
+            self._remove_source(fetch, peer)

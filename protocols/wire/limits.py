@@ -104,11 +104,12 @@ class Limits:
     fetch_bytes_max: int = 16 << 30  # Total size of all fetches.
     # Partly fetched models that wait for a source; they count in fetch_bytes_max. Not tuned.
     parked_fetches_max: int = 4
-    window_chunks: int = 16  # Chunks requested at a time: 4 MiB in flight per transfer.
-    # A slow source is asked only for what it delivers in this time. Not tuned.
+    window_chunks: int = 16  # Chunks requested at a time: 4 MiB in flight per transfer and source.
+    # With several sources, each is asked for what it delivers in this time. Not tuned.
     window_s: float = 2.0
     # The timeout for a chunk without a measurement. Longer silence is penalized. Not tuned.
     chunk_gap_s_max: float = 60.0
+    have_chunks_min: int = 8  # Smaller fetched models are not worth announcing with `Have`.
     serve_factor_max: int = 3  # How many times in a row a peer may fetch the same model.
     serve_models_max: int = 12  # Models served at once, even to slow readers. Bounds disk usage.
     models_ready_max: int = 8  # Fetched models that wait for the next merge.

@@ -404,6 +404,13 @@ class Gone(Message):
     digest: Digest
 
 
+@message(15)
+class Have(Message):
+    """The sender has fetched all of `digest`, and serves it until it has merged it."""
+
+    digest: Digest
+
+
 @message(12)
 class Chunk(Message):
     """Chunk `index` of blob `digest` with its Merkle proof.

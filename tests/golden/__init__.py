@@ -87,6 +87,7 @@ from p2pnode.protocols.wire.messages import (
     ForwardedOffer,
     ForwardJoin,
     Gone,
+    Have,
     Hello,
     IdentityInUse,
     Message,
@@ -174,6 +175,7 @@ def frames() -> dict[str, Message]:
         )
     for value in INDICES:
         named[f"want {value}"] = Want(DIGEST, value, INDEX_MAX - value)
+    named["have"] = Have(DIGEST)
     for value in (0, UINT_MAX):
         relayed = sign_offer(KEY, SCOPE, Offer(KEY.peer, 7, 8, 9, DIGEST, 10), pull=False)
         named[f"brought after {value}"] = ForwardedOffer(relayed, value)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.gossip.mode import GossipMode
+from p2pnode.protocols.gossip.model_fetcher import HAVES_MAX
 from p2pnode.protocols.ledger.signing import VERIFIED_MAX
 from p2pnode.protocols.membership.address_book import LOST_MAX, PASSIVE_VIEW_MAX
 from p2pnode.protocols.membership.failure_detector import HEALTH_SCORE_MAX, PING_RETRIES_MAX
@@ -67,6 +68,10 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         ),
         "lines": (len(transfers._speeds), limits.links_max),
         "doubts": (len(transfers._stalling), LATE_FETCHES_MAX),
+        "haves": (
+            max((len(link.models.haves) for link in core._links.values()), default=0),
+            HAVES_MAX,
+        ),
         "readers": (
             max(
                 (
@@ -81,11 +86,11 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "holdings": (len(core._refs), held),
         "fetch bytes": (sum(fetch.size for fetch in (*fetches, *parked)), limits.fetch_bytes_max),
         "window": (
-            max((fetch.source.pending for fetch in fetches if fetch.source), default=0),
+            max((len(s.requested) for fetch in fetches for s in fetch.sources.values()), default=0),
             limits.window_chunks,
         ),
-        "owed by the parked": (sum(fetch.source is not None for fetch in parked), 0),
-        "fallbacks": (max((len(fetch.fallbacks) for fetch in fetches), default=0), per_link),
+        "owed by the parked": (sum(len(fetch.sources) for fetch in parked), 0),
+        "sources": (max((len(fetch.sources) for fetch in fetches), default=0), per_link),
         "former sources": (
             max((len(fetch.former) for fetch in (*fetches, *parked)), default=0),
             limits.links_max,
@@ -107,8 +112,10 @@ def gossip_tables(core: Core) -> dict[str, tuple[int, int]]:
         fetch.size
         for fetch in (*core._transfers.fetching.values(), *core._transfers.parked.values())
     )
+    sources = [len(candidate.sources) for candidate in fetcher.candidates.values()]
     return {
         "candidates": (len(fetcher.candidates), limits.offers_max),
+        "candidate sources": (max(sources, default=0), limits.links_max + limits.fetches_max),
         "ready": (len(fetcher.ready), limits.models_ready_max),
         "fetched and being fetched": (
             fetch_bytes + fetcher._complete_bytes,

@@ -9,7 +9,7 @@ from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree
-from p2pnode.protocols.wire.messages import Chunk, Ping, Want
+from p2pnode.protocols.wire.messages import Chunk, Have, Ping, Want
 from tests.support.core import Bench, blob, digest_of, offer_of
 
 CHUNKS = 6
@@ -19,12 +19,13 @@ DIGEST = digest_of("big", BIG)
 TREE = Tree.of(DATA)
 
 
-def fetching(*peers: int, window: int = 4, **limits: float) -> Bench:
-    """Return a core that is fetching `blob("big")` from node 1, one of its `peers`."""
+def fetching(*sources: int, window: int = 4, **limits: float) -> Bench:
+    """Return a core that is fetching `blob("big")` from node 1, and knows other sources."""
     bench = Bench(size=BIG, limits=replace(LAPTOP, window_chunks=window, **limits))  # type: ignore[arg-type]
     bench.tick()
-    bench.befriend(*peers)
-    bench.say(1, offer_of(1, 1, "big", size=BIG))
+    bench.befriend(*sources)
+    for number in sources:
+        bench.say(number, offer_of(1, 1, "big", size=BIG) if number == 1 else Have(DIGEST))
     return bench
 
 

@@ -135,10 +135,10 @@ def test_status_stays_within_a_screen(peers: int) -> None:
             "size": 1,
             "chunks": 3,
             "chunks_total": 10,
-            "source": "a",
+            "sources": ["a"],
             "parked": False,
         },
-        {"digest": "ab", "size": 1, "chunks": 1, "chunks_total": 10, "parked": True},
+        {"digest": "ab", "size": 1, "chunks": 1, "chunks_total": 10, "sources": [], "parked": True},
     ]
     sources = [WORKS, WORKS, NEVER_TRIED, WORKS, WORKS]
     last = {

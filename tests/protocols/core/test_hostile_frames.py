@@ -28,6 +28,7 @@ from p2pnode.protocols.wire.messages import (
     Contact,
     ForwardJoin,
     Gone,
+    Have,
     Hello,
     Message,
     Neighbor,
@@ -223,7 +224,7 @@ class Flood:
                     draw.choice((digest, digest_of("own"))), draw.randrange(3), draw.randrange(3)
                 )
             case 9:
-                return Gone(digest)
+                return draw.choice((Gone, Have))(digest)
             case 14 if draw.random() < 0.3:
                 return RecordVersionVector(
                     draw.choice(list(RecordKind)), draw.randbytes(8 * draw.randrange(9))

@@ -198,5 +198,6 @@ def test_duplicated_frames_disconnect_no_peer() -> None:
         faults.update(core.status(swarm.now).faults)
     assert {"neighbor reply without a request", "a second hello"} <= set(faults)
     assert "unrequested chunk" not in faults
+    assert sum(core.status(swarm.now).chunks_late for core in swarm.cores.values()) > 50
     assert worst < PENALTY_GRAYLIST / 5
     assert all(len(core.status(swarm.now).peers) == 3 for core in swarm.cores.values())

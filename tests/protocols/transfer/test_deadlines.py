@@ -12,14 +12,22 @@ from p2pnode.protocols.transfer.link_speed import CHUNK_GAP_S_MIN, LinkSpeed
 from p2pnode.protocols.transfer.transfers import PENALTY_STALLED
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, chunk_count
-from p2pnode.protocols.wire.messages import Gone, Ping, Want
+from p2pnode.protocols.wire.messages import Gone, Have, Ping, Want
 from tests.support.core import Bench, bench_with, digest_of, offer_of
-from tests.support.transfers import asked, pass_time
+from tests.support.transfers import pass_time
 
 SLOW_CHUNK_S = CHUNK_BYTES / (64_000 / 8)  # 32.8 s at 64 kbit/s
 DELAY_S = 0.8
 CHUNKS = 20
 SIZE = CHUNKS * CHUNK_BYTES - 1000
+
+
+def leave_model_with(bench: Bench, source: int, author: int, size: int) -> None:
+    """Start a fetch from `author`, who then disconnects and leaves `source` to deliver it."""
+    bench.open(author)
+    bench.say(author, offer_of(author, 1, size=size))
+    bench.say(source, Have(digest_of((author, 1), size)))
+    bench.down(author)
 
 
 class Slow:
@@ -49,23 +57,31 @@ class Slow:
         end = self.bench.now + seconds
         self.take_wants()
         while self.queue and bench.now < end:
-            asked_at, number, digest, index = self.queue.popleft()
-            pass_time(bench, max(0.0, asked_at - bench.now) + self.chunk_s, 1, 2)
+            asked, number, digest, index = self.queue.popleft()
+            pass_time(bench, max(0.0, asked - bench.now) + self.chunk_s, 1, 2)
             bench.chunk(number, self.names[digest], index, SIZE)
             self.take_wants()
 
 
 @pytest.mark.long
 def test_slow_link_completes_a_model_that_fixed_timeouts_would_drop() -> None:
-    """One model takes 656 s at 64 kbit/s, which is longer than an offer's lifetime."""
+    """One model takes 656 s at 64 kbit/s, which is longer than an offer's lifetime.
+
+    With three other fetches, each waits minutes for a chunk.
+    """
     bench = bench_with(1, size=SIZE)
+    names: dict[Digest, object] = {digest_of((n, 1), SIZE): (n, 1) for n in (1, 2, 8, 9)}
     bench.say(1, offer_of(1, 1, size=SIZE))
-    line = Slow(bench, {digest_of((1, 1), SIZE): (1, 1)}, SLOW_CHUNK_S, 1)
+    for author in (2, 8, 9):
+        leave_model_with(bench, 1, author, SIZE)
+    assert bench.status.fetches == 4
+    line = Slow(bench, names, SLOW_CHUNK_S, 1)
     line.run(1e5)
-    assert bench.gossip.models_ready == 1
-    assert bench.now > LAPTOP.offer_age_s_max
+    seen = bench.status
+    assert bench.gossip.models_ready == 4
+    assert bench.now > 4 * LAPTOP.offer_age_s_max
     assert bench.score(1) == 0
-    assert asked(bench, 1, bench.all) == list(range(CHUNKS)), "no byte is sent twice"
+    assert seen.chunks_late == seen.chunks_asked_again == 0, "no byte is sent twice"
     assert len(Bench.of(fx.Merge, bench.train("mine", SIZE))) == 1
 
 
@@ -90,7 +106,7 @@ def alive(bench: Bench, seconds: float, *numbers: int) -> list[fx.Effect]:
     return effects
 
 
-def test_dead_source_on_a_fast_link_frees_its_slot_within_seconds() -> None:
+def test_dead_source_on_a_fast_link_is_replaced_within_seconds() -> None:
     bench = fast(2)
     alive(bench, 2 * CHUNK_GAP_S_MIN + 1, 1, 2)
     assert [(w.first, w.count) for w in bench.sent(Want, 1, bench.all)][-1] == (
@@ -100,6 +116,8 @@ def test_dead_source_on_a_fast_link_frees_its_slot_within_seconds() -> None:
     seen = bench.status
     assert (seen.fetches, seen.parked) == (0, 1), "the slot is free again"
     assert bench.score(1) == 0, "a few seconds of silence are not penalized"
+    bench.say(2, Have(digest_of((1, 1), SIZE)))
+    assert [(w.first, w.count) for w in bench.sent(Want, 2)] == [(10, 10)]
     alive(bench, LAPTOP.chunk_gap_s_max, 1, 2)
     assert bench.score(1) == pytest.approx(PENALTY_STALLED, rel=0.1), (
         "a minute of silence is penalized"
@@ -117,6 +135,7 @@ def test_busy_source_resumes_without_a_penalty() -> None:
     assert bench.gossip.models_ready == 1
     alive(bench, 2 * LAPTOP.chunk_gap_s_max, 1)
     assert bench.score(1) == 0
+    assert bench.status.chunks_late == 0
 
 
 @pytest.mark.parametrize("size", [2000, SIZE])
@@ -131,7 +150,8 @@ def test_lost_request_is_repeated(size: int) -> None:
     )
     for index in range(chunk_count(size)):
         bench.chunk(1, (1, 1), index, size)
-    assert (bench.gossip.models_ready, bench.score(1)) == (1, 0)
+    seen = bench.status
+    assert (bench.gossip.models_ready, seen.chunks_late, bench.score(1)) == (1, 0, 0)
 
 
 def test_late_gone_is_not_a_stall() -> None:
@@ -149,6 +169,7 @@ def test_late_gone_is_not_a_stall() -> None:
 def test_suspended_time_does_not_time_out_sources(asleep_s: float) -> None:
     """After a suspend, the timer fires before the data waiting in the socket is read."""
     bench = fast(2)
+    bench.say(2, Have(digest_of((1, 1), SIZE)))
     bench.tick(asleep_s)
     assert bench.status.fetches == 1
     for index in range(10, CHUNKS):
@@ -178,6 +199,40 @@ def test_trickling_source_eventually_yields_its_slot() -> None:
     drip.chunk_s = 0.1
     drip.run(100.0)
     assert bench.gossip.models_ready == 2, "the fetch resumes when there is room"
+
+
+def test_single_source_cannot_occupy_all_slots() -> None:
+    bench = bench_with(1, 2)
+    for author in range(10, 10 + LAPTOP.fetches_max):
+        leave_model_with(bench, 1, author, 1000)
+    assert bench.status.fetches == LAPTOP.fetches_max
+    bench.say(2, offer_of(2, 1))
+    assert [m.digest for m in bench.sent(Want, 2)] == [digest_of((2, 1))]
+    bench.chunk(2, (2, 1))
+    seen = bench.status
+    assert (bench.gossip.models_ready, seen.fetches, seen.parked) == (
+        1,
+        LAPTOP.fetches_max - 1,
+        1,
+    ), "the fetch that yielded its slot resumes"
+
+
+def test_trickling_source_does_not_block_the_returning_author() -> None:
+    bench = bench_with(1, size=SIZE)
+    leave_model_with(bench, 1, 2, SIZE)
+    bench.befriend(2)
+    bench.say(2, offer_of(2, 2, size=SIZE))
+    assert [m.digest for m in bench.sent(Want, 2)] == [digest_of((2, 1), SIZE)], (
+        "the author may still have the model"
+    )
+    bench.say(2, Gone(digest_of((2, 1), SIZE)))
+    early = alive(bench, LAPTOP.chunk_gap_s_max - 10, 1, 2)
+    assert not bench.sent(Want, 2, early), "the fetch progresses and may finish soon"
+    bench.chunk(1, (2, 1), 0, SIZE)
+    later = alive(bench, 15, 1, 2)
+    assert [m.digest for m in bench.sent(Want, 2, later)] == [digest_of((2, 2), SIZE)], (
+        "the author's newer model is fetched instead"
+    )
 
 
 def test_timeout_follows_link_speed_within_bounds() -> None:

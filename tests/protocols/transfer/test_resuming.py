@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import random
 from collections import Counter
 from dataclasses import replace
@@ -16,12 +17,13 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.links import Link, new_link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.transfer.blob_refs import BlobRefs
+from p2pnode.protocols.transfer.fetch import ENDGAME_S
 from p2pnode.protocols.transfer.transfers import Transfers
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree, leaf
-from p2pnode.protocols.wire.messages import Chunk, Gone, SignedOffer, Want
+from p2pnode.protocols.wire.messages import Chunk, Gone, Have, SignedOffer, Want
 from tests.support.core import Bench, bench_with, digest_of, identity, offer_of
 from tests.support.transfers import BIG, CHUNKS, DIGEST, asked, chunk, fetching, pass_time, send
 
@@ -29,7 +31,7 @@ from tests.support.transfers import BIG, CHUNKS, DIGEST, asked, chunk, fetching,
 
 
 @pytest.mark.parametrize("how", ["link", "gone", "wrong", "gap"])
-def test_parked_fetch_resumes_when_offered_again(how: str) -> None:
+def test_parked_fetch_resumes_from_a_new_source(how: str) -> None:
     bench = fetching(1)
     assert send(bench, 1, 0)
     match how:
@@ -43,17 +45,15 @@ def test_parked_fetch_resumes_when_offered_again(how: str) -> None:
             pass_time(bench, LAPTOP.chunk_gap_s_max, 1)
     seen = bench.status
     assert (seen.fetches, seen.parked, bench.gossip.models_ready) == (0, 1, 0)
-    assert [(fetch.chunks, fetch.source, fetch.parked) for fetch in seen.fetching] == [
-        (1, None, True)
+    assert [(fetch.chunks, fetch.sources, fetch.parked) for fetch in seen.fetching] == [
+        (1, (), True)
     ]
     assert fx.Discard(DIGEST) not in bench.all
-    before = len(bench.all)
-    if how == "link":
-        bench.befriend(1)
-    bench.say(1, offer_of(1, 1, "big", size=BIG))
+    bench.befriend(2)
+    bench.say(2, Have(DIGEST))
+    assert asked(bench, 2) == [1, 2, 3, 4], "not the first"
     for index in (1, 2, 3, 4, 5):
-        assert send(bench, 1, index)
-    assert asked(bench, 1, bench.all[before:]) == [1, 2, 3, 4, 5], "not the first"
+        assert send(bench, 2, index)
     assert bench.gossip.models_ready == 1
 
 
@@ -108,7 +108,7 @@ def test_returning_source_without_the_model_supplies_its_newer_one() -> None:
     bench.say(1, offer_of(1, 2, "newer", size=BIG))
     bench.say(1, Gone(DIGEST))
     assert [m.digest for m in bench.sent(Want, 1)] == [digest_of("newer", BIG)]
-    assert bench.status.parked == 1
+    assert bench.status.parked == 1, "others may have it"
     bench.down(1)
     bench.befriend(1)
     assert not asked(bench, 1, bench.last), "the source has reported that the model is gone"
@@ -127,17 +127,18 @@ def test_two_partial_models_of_one_author_finish_in_turn() -> None:
     bench.chunk(1, "newer", 0, BIG)
     bench.say(1, Gone(digest_of("newer", BIG)))
     assert bench.status.parked == 2
-    bench.say(1, offer_of(1, 1, "big", size=BIG))
-    bench.say(1, offer_of(1, 2, "newer", size=BIG))
+    bench.befriend(2, 3)
+    bench.say(2, Have(DIGEST))
+    bench.say(3, Have(digest_of("newer", BIG)))
     for index in range(1, CHUNKS):
-        assert send(bench, 1, index)
+        assert send(bench, 2, index)
     seen = bench.status
     assert (bench.gossip.models_ready, seen.fetches, seen.parked) == (1, 0, 1)
     effects = bench.round("mine", BIG)
     assert [i.digest for m in Bench.of(fx.Merge, effects) for i in m.inputs] == [DIGEST]
-    assert asked(bench, 1, bench.all)[-4:] == [1, 2, 3, 4]
+    assert asked(bench, 3, bench.all) == [1, 2, 3, 4]
     for index in range(1, CHUNKS):
-        bench.chunk(1, "newer", index, BIG)
+        bench.chunk(3, "newer", index, BIG)
     assert [i.digest for m in Bench.of(fx.Merge, bench.round("more", BIG)) for i in m.inputs] == [
         digest_of("newer", BIG)
     ]
@@ -197,6 +198,10 @@ def test_requests_respect_the_serving_quota_across_broken_links() -> None:
             send(bench, 1, 1)  # The last requested chunk arrives.
     assert len(asked(bench, 1, bench.all)) == CHUNKS * LAPTOP.serve_factor_max
     assert bench.status.parked == 1
+    bench.befriend(2)
+    bench.say(2, Have(DIGEST))
+    for index in range(2, CHUNKS):
+        assert send(bench, 2, index)
 
 
 # --- data cap -------------------------------------------------------------------------------------
@@ -299,8 +304,10 @@ class Sources:
                 case fx.WriteChunk(_, _, offset):
                     self.written[offset // CHUNK_BYTES] += 1
         for fetch in self.transfers.fetching.values():
-            assert fetch.source is not None
-            assert fetch.source.pending <= self.limits.window_chunks
+            assert all(
+                len(source.requested) <= self.limits.window_chunks
+                for source in fetch.sources.values()
+            )
 
     def offer(self, peers: list[PeerId]) -> None:
         """Announce the blob from these sources."""
@@ -348,9 +355,9 @@ class Sources:
         """Break a source's link, or drop its blob while chunks already sent still arrive."""
         turn = Turn(self.now)
         self.lost += sum(
-            fetch.source.pending
+            len(fetch.sources[peer].requested)
             for fetch in self.transfers.fetching.values()
-            if fetch.source and fetch.is_source(peer)
+            if peer in fetch.sources
         )
         if cut:
             self.owed[peer].clear()
@@ -366,9 +373,9 @@ class Sources:
             self.now = self.transfers.deadline
             turn = Turn(self.transfers.deadline)
             silent = [
-                (f.source.peer, f.source.pending)
+                (p, len(f.sources[p].requested))
                 for f in self.transfers.fetching.values()
-                if f.source and self.now >= f.timeout_at
+                for p in f.overdue_sources(self.now)
             ]
             stalled = self.transfers.tick(turn)
             self.silent |= {peer for peer, _ in silent}
@@ -382,7 +389,9 @@ class Sources:
         """Reach the data cap. All requests are repeated later."""
         turn = Turn(self.now)
         self.lost += sum(
-            fetch.source.pending for fetch in self.transfers.fetching.values() if fetch.source
+            len(source.requested)
+            for fetch in self.transfers.fetching.values()
+            for source in fetch.sources.values()
         )
         for digest in list(self.transfers.fetching):
             self.transfers.set_aside(digest, turn)
@@ -418,4 +427,33 @@ def test_faults_cost_only_the_pending_chunks(
                 swarm.offer(swarm.peers)
                 assert swarm.transfers.fetching
     assert swarm.written == Counter(range(chunks)), "every chunk is written once"
-    assert sum(swarm.asked.values()) <= chunks + swarm.lost
+    assert sum(swarm.asked.values()) <= chunks + swarm.lost + swarm.transfers.duplicates
+    assert swarm.transfers.late <= swarm.lost + swarm.transfers.duplicates
+
+
+@pytest.mark.quality
+@given(st.integers(20, 200), st.lists(st.floats(0.002, 20.0), min_size=2, max_size=5))
+@settings(max_examples=30, deadline=None)
+def test_fast_sources_take_more_chunks_and_slow_ones_delay_nothing(
+    chunks: int, paces: list[float]
+) -> None:
+    """With a fixed time per chunk for each source, the total is close to that of an ideal split."""
+    swarm = Sources(chunks, len(paces), LAPTOP)
+    pace = dict(zip(swarm.peers, paces, strict=True))
+    due: dict[PeerId, float] = {}  # when each delivers its next chunk
+    swarm.offer(swarm.peers)
+    while not swarm.whole:
+        for peer in swarm.peers:
+            if swarm.owed[peer]:
+                due.setdefault(peer, swarm.now + pace[peer])
+        nearest = min(swarm.links, key=lambda link: due.get(link.peer, math.inf))
+        if swarm.transfers.deadline < due[nearest.peer]:
+            swarm.wait(swarm.transfers.deadline - swarm.now)
+        else:
+            swarm.now = due.pop(nearest.peer)
+            swarm.deliver(nearest)
+    ideal = chunks / sum(1 / p for p in paces)
+    assert swarm.now <= 1.2 * ideal + max(
+        4 * min(paces), 3 * ENDGAME_S
+    ) + LAPTOP.window_chunks * min(paces)
+    assert swarm.transfers.duplicates <= LAPTOP.window_chunks * len(paces)
