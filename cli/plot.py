@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pnode.cli.options import AsJson, ConfigFile, DataDirs, check_writable, node_directory
-from p2pnode.cli.render import Screen, number, percent
+from p2pnode.cli.render import Screen, percent
 from p2pnode.figures import COLORS, check_image, figure_axes
 from p2pnode.monitoring.curves import AXIS_LABELS, Curve, XAxis, curves, with_history
 from p2pnode.notices import printable
@@ -28,6 +28,7 @@ ROWS = 17
 COLUMNS_MIN = 24
 COLUMNS_MAX = 100
 AXES_COLUMNS = 22  # Taken by the labels of the ticks, to the left and right of that area.
+SPAN_MIN = 0.01  # Of the y axis, relative to its highest value.
 TERMINAL_COLORS = (
     "bright_blue",
     "bright_red",
@@ -43,7 +44,7 @@ def in_terminal(curves: Sequence[Curve], title: str, axis: str, width: int, *, s
     import plotille
     from rich.text import Text
 
-    format_value = percent if share else number
+    format_value = percent if share else "{:.4g}".format
     figure = plotille.Figure()
     figure.width = min(max(width - AXES_COLUMNS - len(axis), COLUMNS_MIN), COLUMNS_MAX)
     figure.height = ROWS
@@ -51,8 +52,12 @@ def in_terminal(curves: Sequence[Curve], title: str, axis: str, width: int, *, s
     figure.x_label = axis
     figure.set_x_limits(min_=min(x for curve in curves for x in curve.x))
     figure.x_ticks_fkt = lambda x, _: _short(x)
-    # The margins around the curves can reach beyond 0 and 100 %.
-    figure.y_ticks_fkt = lambda y, _: "" if share and not 0 <= y <= 1 else format_value(y)
+    # A row is labeled with its middle, and the extremes lie in the middle of the outer rows.
+    low = min(y for curve in curves for y in curve.y)
+    high = max(y for curve in curves for y in curve.y)
+    row_height = max(high - low, SPAN_MIN * (abs(high) or 1.0)) / (ROWS - 1)
+    figure.set_y_limits(high - (ROWS - 0.5) * row_height, high + row_height / 2)
+    figure.y_ticks_fkt = lambda y, _: format_value(y + row_height / 2) if y < high else ""
     for curve, color, letter in zip(curves, cycle(TERMINAL_COLORS), cycle(ascii_uppercase)):
         label = f"{letter}: {printable(curve.name)} {format_value(curve.y[-1])}"
         draw = figure.scatter if curve.alone else figure.plot

@@ -69,7 +69,8 @@ def _rows(task: str, report: Findings) -> Iterator[tuple[str, str]]:
     frozen = f", {count(report.frozen)} frozen" if report.frozen else ""
     metric = f", {report.metric_name} {number(report.metric)}" if report.metric is not None else ""
     step = duration(report.step_s) if report.step_s >= 1 else f"{1000 * report.step_s:.1f} ms"
-    yield "task", f"{task}: a node can train it"
+    mode = f" with --mode {report.needed_mode}" if report.needed_mode else ""
+    yield "task", f"{task}: a node can train it{mode}"
     yield "device", report.device
     data = f"{count(report.samples)} training samples, {count(report.tests)} test samples"
     yield "data", "a SampleBuffer, checked with its example" if report.has_buffer else data

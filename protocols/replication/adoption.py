@@ -31,7 +31,7 @@ from p2pnode.protocols.replication.messages import LedgerCheckpointOffer
 from p2pnode.protocols.replication.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.transfer.fetch import Requester
 from p2pnode.protocols.wire.entries import PrefixHash
-from p2pnode.protocols.wire.identity import PeerId, peer_text
+from p2pnode.protocols.wire.identity import PeerId, display_name, peer_text
 from p2pnode.protocols.wire.limits import remember
 from p2pnode.protocols.wire.merkle import Digest
 
@@ -357,9 +357,10 @@ class Adoption(Requester):
         self._ledger.adopt(candidate.vector, self._merge_max)
         self._is_joining = False
         self.count += 1
-        text = f"adopted the shared model of {peer_text(source)}: {gained} entries gained"
+        name = display_name("", source)
+        text = f"adopted the shared model of {name}: {gained:,} parts of updates gained"
         if lost:
-            text += f", {lost} discarded"
+            text += f", {lost:,} discarded"
         if job.probation_rounds or self.on_probation:
             remember(self.on_probation, source, None, SOURCES_MAX)
             self._wants_save = False

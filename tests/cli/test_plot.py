@@ -80,6 +80,13 @@ def test_rejects_unknown_metrics_and_missing_histories(directory: Path, tmp_path
         curves([tmp_path / "new"], None, "steps")
 
 
+@pytest.mark.parametrize("values", [[0.4, 0.9], [0.9, 0.4], [1, 1e30], [0.3, 0.1 + 0.2], [0, 0]])
+def test_a_curve_ends_in_the_row_that_is_labeled_with_its_value(values: list[float]) -> None:
+    text = in_terminal([Curve("up", [0, 1], values)], "loss", "steps", 80, share=False).plain
+    row = next(line for line in text.splitlines() if "A" in line)
+    assert float(row.partition("|")[0]) == pytest.approx(values[-1])
+
+
 @pytest.mark.parametrize("width", [20, 60, 200])
 def test_a_terminal_shows_every_curve_with_its_name_and_last_value(width: int) -> None:
     up = Curve("up", [0, 50, 100], [0.1, 0.5, 0.9])

@@ -20,6 +20,7 @@ from p2pnode.node.daemon import run_until_stopped
 from p2pnode.node.for_loop.loop_node import LoopNode
 from p2pnode.node.node import Node
 from p2pnode.node.persistence.last_start import save_start_settings, warn_of_dropped_settings
+from p2pnode.node.report_log import adoption_log
 from p2pnode.node.reporting.log_handler import log_to_stderr
 from p2pnode.node.trainers.attached import LoopChannel
 from p2pnode.protocols.api.jobs import Request
@@ -74,6 +75,7 @@ class _Server:
             self._node.set_result(node)
             self._listening.add_done_callback(lambda task: stop())
             log_to_stderr(start.config.log_level)
+            adoption_log.setLevel(logging.INFO)  # The script shows these at any `log_level`.
             logging.root.addHandler(_Forwarder(node.reporter.on_log))
             warn_of_dropped_settings(start.config)
             return node

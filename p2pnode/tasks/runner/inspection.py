@@ -6,10 +6,12 @@ import threading
 import time
 from dataclasses import dataclass
 
+import torch
+
 from p2pnode.config.privacy import Private
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.privacy.budget import Budget
-from p2pnode.protocols.encoding.tensors import parameters_of
+from p2pnode.protocols.encoding.tensors import HALF_DTYPES, parameters_of
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.devices import select_device, suggesting_cpu
 from p2pnode.tasks.evaluation import mean_loss, resolve_metric, trained_parameters
@@ -50,6 +52,7 @@ class Findings:
 
     Attributes:
         device: The torch device that the task ran on.
+        needed_mode: The mode to set if the default does not suit the task, or else empty.
         tests: Number of test samples.
         has_buffer: Whether the data is a `SampleBuffer`, of which only the example was tried.
         frozen: Number of parameters that are not trained.
@@ -61,6 +64,7 @@ class Findings:
     """
 
     device: str
+    needed_mode: str
     samples: int
     has_buffer: bool
     tests: int
@@ -83,6 +87,13 @@ def _try_private(task: Task, private: Private, samples: Samples) -> PrivateTrial
     noise = local.noise
     local.learn(1, 0)
     return PrivateTrial(settings=private, noise=noise, rate=local.rate)
+
+
+def _needed_mode(task: Task) -> str:
+    if task.reward:
+        return "scalars"
+    dtypes = {value.dtype for value in trained_parameters(task.model)}
+    return "" if dtypes <= {torch.float32, *HALF_DTYPES} else "models"
 
 
 def inspect_task(name: str, shard: Shard, device: str, private: Private | None = None) -> Findings:
@@ -112,6 +123,7 @@ def inspect_task(name: str, shard: Shard, device: str, private: Private | None =
     ]
     return Findings(
         device=str(torch_device),
+        needed_mode=_needed_mode(task),
         samples=len(data.train),
         has_buffer=buffer_of(task) is not None,
         tests=len(data.test),

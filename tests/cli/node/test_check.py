@@ -75,3 +75,8 @@ def test_leftover_task_thread_does_not_block_exit(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     assert "a node can train it" in done.stdout
     assert "threads are still running: reader" in done.stderr
+
+
+def test_names_the_mode_that_a_float64_task_needs(tmp_path: Path) -> None:
+    (tmp_path / "task.py").write_text(TIED.replace("Writer(),", "Writer().double(),"))
+    assert "--mode models" in command("check", f"{tmp_path}/task.py:make_task").stdout

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import shutil
 import signal
@@ -18,7 +17,7 @@ from p2pnode.config.config import PRESETS
 from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
 from p2pnode.learning.files.sum_store import NEW_FILE
 from p2pnode.node.persistence import ledger_writer
-from p2pnode.node.report_log import adoption_log, log_report
+from p2pnode.node.report_log import log_report
 from p2pnode.protocols.api.effects import Report, ReportKind
 from p2pnode.protocols.api.jobs import Adopted, Applied, Inspected, StepsTaken, Verdict
 from p2pnode.protocols.rounds.status import LedgerStatus
@@ -149,10 +148,8 @@ def _block(path: Path) -> bool:
 
 @pytest.mark.quality
 async def test_groups_that_ran_at_different_times_end_with_one_model(
-    make: Make, caplog: pytest.LogCaptureFixture
+    make: Make, reported: list[ReportKind]
 ) -> None:
-    caplog.set_level(logging.INFO, "p2pnode")
-
     def group(names: str, *, process: bool = False) -> list[Node]:
         return [
             make(name, shard_index="abcd".index(name), process=process and name == "c", **SPARSE)
@@ -163,19 +160,18 @@ async def test_groups_that_ran_at_different_times_end_with_one_model(
         async with together(*(nodes := group(names))):
             await until(lambda: all(ledger_of(node).authors == 2 for node in nodes))
             await until_compacted(*nodes, times=4)
-    caplog.clear()
     async with together(*(nodes := group("abcd", process=True))):
         await until(lambda: sum(ledger_of(node).adoptions > 0 for node in nodes) >= 2)
         await until(lambda: all(ledger_of(node).participants == 4 for node in nodes))
         await until(lambda: all(node.status().test_accuracy > LEARNED for node in nodes))
         await settle(nodes)
-    assert sum(record.name == adoption_log.name for record in caplog.records) >= 2
+    assert reported.count(ReportKind.CHECKPOINT_ADOPTED) >= 2
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("mode", ["sparse", pytest.param("scalars", marks=pytest.mark.quality)])
 async def test_trainer_that_is_killed_after_compaction_recovers(
-    make: Make, reported: set[ReportKind], mode: str
+    make: Make, reported: list[ReportKind], mode: str
 ) -> None:
     settings = SPARSE if mode == "sparse" else {"checkpoint_every_s": NEVER_S, "local_steps": 64}
     victim = make("a", process=True, **settings)
@@ -195,7 +191,7 @@ async def test_trainer_that_is_killed_after_compaction_recovers(
 
 @pytest.mark.long
 async def test_probation_saves_nothing_and_ends_in_a_rollback(
-    make: Make, reported: set[ReportKind], monkeypatch: pytest.MonkeyPatch
+    make: Make, reported: list[ReportKind], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The verdicts are forced, because this is about what the node does with them."""
     verdict = Verdict.SUSPECT
@@ -234,12 +230,12 @@ async def test_probation_saves_nothing_and_ends_in_a_rollback(
 
 
 @pytest.fixture
-def reported(monkeypatch: pytest.MonkeyPatch) -> set[ReportKind]:
+def reported(monkeypatch: pytest.MonkeyPatch) -> list[ReportKind]:
     """The kinds of reports that the nodes have logged."""
-    kinds: set[ReportKind] = set()
+    kinds: list[ReportKind] = []
 
     def record(report: Report, address: str) -> None:
-        kinds.add(report.kind)
+        kinds.append(report.kind)
         log_report(report, address)
 
     monkeypatch.setattr("p2pnode.node.driver.log_report", record)
