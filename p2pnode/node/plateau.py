@@ -33,11 +33,14 @@ class PlateauDetector:
         """
         if loss < self._lowest_loss - max(min_delta, IMPROVEMENT_MIN * abs(loss)):
             self._lowest_loss = loss
-            doubling_steps = max(self._patience_steps_min, steps - self._initial_steps)
-            self._deadline_step = steps + doubling_steps
+            self._deadline_step = steps + self.patience(steps)
         elif self.is_overdue(steps):
             self._deadline_step = None
         return self._deadline_step is not None
+
+    def patience(self, steps: int) -> int:
+        """Return how many steps to wait for an improvement on a lowest loss at `steps`."""
+        return max(self._patience_steps_min, steps - self._initial_steps)
 
     def is_overdue(self, steps: int) -> bool:
         """Return True if it takes a new lowest loss for the model to still count as improving."""

@@ -14,7 +14,7 @@ from p2pnode.config.config import CUSTOM_LOOP
 from p2pnode.ipc.messages import Evaluation
 from p2pnode.ipc.statistics import StatisticsDisclosure
 from p2pnode.node.components import Components
-from p2pnode.node.reporting.early_stopping import EarlyStopping
+from p2pnode.node.plateau import PlateauDetector
 from p2pnode.node.reporting.pooling import EvaluationRecord, pool
 from p2pnode.notices import printable
 from p2pnode.protocols.api.events import Event, ModelEvaluated
@@ -29,6 +29,8 @@ from p2pnode.status.progress import collect_progress, members_of, reports_of
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 0.5
+PATIENCE_STEPS_MIN = 1000  # Lower bound on the patience. Not tuned.
+EVALUATIONS_PER_PATIENCE = 4  # A fast model would otherwise overfit between two evaluations.
 
 
 def _training_position(core: CoreStatus) -> int:
@@ -81,18 +83,19 @@ class EvaluationExchange:
         post_event: Callable[[Event], None],
         on_idle_changed: Callable[[], None],
     ) -> None:
-        config = parts.config
         self._parts = parts
-        self._config = config
+        self._config = parts.config
         self._snapshot = snapshot
         self._post_event = post_event
         self._on_idle_changed = on_idle_changed
         self._id = peer_text(parts.identity.peer)
         self._disclosure = StatisticsDisclosure(is_private=parts.ready.is_private, show=log.info)
         self._local: EvaluationRecord | None = None
-        self._stopping: EarlyStopping | None = None
+        self._plateau: PlateauDetector | None = None  # None if the node may not idle.
+        self._evaluated_step = 0
         if _may_idle(parts):
-            self._stopping = EarlyStopping(steps=self._steps)
+            self._plateau = PlateauDetector(self._steps, patience_steps_min=PATIENCE_STEPS_MIN)
+            self._evaluated_step = self._steps
         self.is_idle = False
 
     def read(self) -> SwarmEvaluation:
@@ -108,10 +111,8 @@ class EvaluationExchange:
             scores = NO_SCORES if self._parts.ready.is_private else metrics.scores
             sums = self._disclosed_sums()
             self._post_event(ModelEvaluated(age, scores.test_metric, scores.test_loss, sums))
-        if self._stopping is not None and self._local is not None:
-            loss = compute_metrics(self._local.sums).get("loss")
-            self._stopping.on_evaluated(loss, steps=self._steps)
-        self._check()
+        self._check_partners()
+        self._check_loss()
 
     def _to_record(self, result: Evaluation) -> EvaluationRecord | None:
         if not result.sums:
@@ -139,13 +140,16 @@ class EvaluationExchange:
 
     def needs_evaluation(self) -> bool:
         """Return True if the patience calls for an evaluation before the regular one."""
-        return self._stopping is not None and self._stopping.needs_evaluation(self._steps)
+        if self._plateau is None or self.is_idle:
+            return False
+        interval = self._plateau.patience(self._steps) // EVALUATIONS_PER_PATIENCE
+        return self._steps - self._evaluated_step >= interval
 
     async def run(self) -> None:
         """Follow the other members, until this node can no longer idle."""
-        while self._stopping is not None:
+        while self._plateau is not None:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            self._check()
+            self._check_partners()
 
     @property
     def _steps(self) -> int:
@@ -153,16 +157,23 @@ class EvaluationExchange:
         jobs = self._parts.jobs.ledger_jobs
         return jobs.steps - jobs.withheld_steps
 
-    def _check(self) -> None:
-        if self._stopping is None:
+    def _check_partners(self) -> None:
+        if self._plateau is None:
             return
         progress = collect_progress(self._snapshot(), self._id)
         ledger = progress.ledger
         if progress.online or (ledger is not None and ledger.updates):
-            self._stopping = None
+            self._plateau = None
             self._set_idle(False)
-        else:
-            self._set_idle(self._stopping.has_plateaued)
+
+    def _check_loss(self) -> None:
+        if self._plateau is None or self._local is None:
+            return
+        self._evaluated_step = self._steps
+        loss = compute_metrics(self._local.sums).get("loss")
+        if loss is not None:
+            is_improving = self._plateau.update(loss=loss, steps=self._steps)
+            self._set_idle(not is_improving)
 
     def _set_idle(self, is_idle: bool) -> None:
         if is_idle == self.is_idle:
