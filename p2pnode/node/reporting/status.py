@@ -94,7 +94,7 @@ def collect_status(
     report = collect_report(parts, uptime_s)
     status = replace(status, **asdict(report))
     status = _with_training(status, parts, driver, core, now)
-    status = _with_ledger(status, parts, driver, core, now)
+    status = _with_ledger(status, parts, core, now)
     status = _with_membership(status, parts, driver, core, now)
     status = _with_transport(status, parts.transport)
     status = _with_network(status, parts, driver, core, now)
@@ -183,9 +183,7 @@ def _privacy(spent: PrivacySpent | None, config: Config) -> PrivacyStatus | None
     )
 
 
-def _with_ledger(
-    status: NodeStatus, parts: Components, driver: CoreDriver, core: CoreStatus, now: float
-) -> NodeStatus:
+def _with_ledger(status: NodeStatus, parts: Components, core: CoreStatus, now: float) -> NodeStatus:
     ledger = core.of(LedgerStatus)
     if ledger is None or parts.ledger_writer is None:
         return status

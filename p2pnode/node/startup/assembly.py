@@ -29,7 +29,6 @@ from p2pnode.ipc.messages import Ready, TrainerSettings
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder
 from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import all_relays, join_or_create, undo_join
-from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.offline import note_relays
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.discovery.interface import NodeContext
@@ -89,20 +88,6 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 _Network = tuple[Transport, DailyDataCap]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Membership:
-    """The result of joining or creating a swarm."""
-
-    access: Access | OpenAccess
-    previous_keyring: Keyring | None
-
-    @property
-    def is_new_swarm(self) -> bool:
-        """True if this start has created an invitation-only swarm, so no peer has a ledger yet."""
-        is_creator = isinstance(self.access, Access) and bool(self.access.keyring.created)
-        return is_creator and self.previous_keyring is None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -171,8 +156,10 @@ class NodeBuilder:
         """
         self._check_open_mode()
         disk = await self._open_disk()
-        membership = self._join_swarm(disk)
-        access = membership.access
+        previous_keyring = key_file.load(disk.store.directory)
+        access = self._join_swarm(disk)
+        is_creator = isinstance(access, Access) and bool(access.keyring.created)
+        is_new_swarm = is_creator and previous_keyring is None  # So no peer has a ledger yet.
         try:
             mode = access.swarm_mode
             if self._config.base_mode == mode:
@@ -180,20 +167,20 @@ class NodeBuilder:
             self._config = replace(self._config, swarm=access.swarm, mode=mode)
             entry = RunEntry(request, self._config, disk=disk, access=access, driver=self._driver)
             if has_model:
-                return await self._build_learner(disk, membership, entry), entry
+                parts = await self._build_learner(disk, access, entry, is_new_swarm=is_new_swarm)
+                return parts, entry
             network = await self._start_network(disk, access)
             run = derived_run_id(f"statistics\n{self._config.run}")
             return self._assemble_without_model(disk, access, network, entry, run=run), entry
         except BaseException as error:
-            undo_join(disk.store, membership.previous_keyring, access)
+            undo_join(disk.store, previous_keyring, access)
             if isinstance(error, TrainerError):
                 raise trainer_start_error(error) from None
             raise
 
     async def _build_learner(
-        self, disk: DiskWriter, membership: _Membership, entry: RunEntry
+        self, disk: DiskWriter, access: Access | OpenAccess, entry: RunEntry, *, is_new_swarm: bool
     ) -> Components:
-        access = membership.access
         member = None
         async with AsyncExitStack() as starting:
             network = _start_task(self._start_network(disk, access), starting)
@@ -204,14 +191,14 @@ class NodeBuilder:
                 await self._ask_members(member, entry)
             else:
                 await entry.lead()
-            services = await self._start_services(disk, membership, entry, network)
+            services = await self._start_services(disk, access, entry, network)
             plan = plan_learning(
                 self._config,
                 services.info,
                 store=disk.store,
                 ready=services.ready,
                 saved_state=services.saved_state,
-                is_new_swarm=membership.is_new_swarm,
+                is_new_swarm=is_new_swarm,
                 is_starter=entry.is_starter,
                 min_members=entry.request.min_members,
                 notice=entry.notice,
@@ -288,10 +275,9 @@ class NodeBuilder:
         with suppress(OSError):  # The next start tries again.
             self._blobs.clear()
 
-    def _join_swarm(self, disk: DiskWriter) -> _Membership:
+    def _join_swarm(self, disk: DiskWriter) -> Access | OpenAccess:
         """Join or create the swarm. After this, a failed start must call `undo_join`."""
         store = disk.store
-        previous_keyring = key_file.load(store.directory)
         access = join_or_create(self._config, store)
         for address in access.join:
             self._addresses.add(address)
@@ -304,7 +290,7 @@ class NodeBuilder:
                 _log_joining(access)
         if access.status is AccessState.WAITING:
             log.warning("this node has lost the swarm's keys; start it with an invitation")
-        return _Membership(access=access, previous_keyring=previous_keyring)
+        return access
 
     def _watch_access(self, access: Access, disk: DiskWriter) -> None:
         """Notify the core of each peer that proves an invitation, and save changes to `access`."""
@@ -320,13 +306,12 @@ class NodeBuilder:
     async def _start_services(
         self,
         disk: DiskWriter,
-        membership: _Membership,
+        access: Access | OpenAccess,
         entry: RunEntry,
         network: Awaitable[_Network],
     ) -> _Services:
         """Start the trainer, and everything else that the core needs while the trainer loads."""
         store = disk.store
-        access = membership.access
         info = replace(_node_info(self._config, store), run=entry.run.directory.name)
         saved_state = await self._recover(disk, entry.run.directory)
         settings = trainer_settings(self._config, self._task, store)
