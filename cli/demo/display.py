@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from p2pnode.cli.demo.nodes import DemoNode, Team
-from p2pnode.cli.demo.targets import COLUMNS, DemoTarget, TargetProgress
+from p2pnode.cli.demo.targets import TASK, DemoTarget, TargetProgress
 from p2pnode.cli.render import UNKNOWN, Screen, count, number, percent, size, table
 
 if TYPE_CHECKING:
@@ -29,6 +29,7 @@ FIGURES: Mapping[str, tuple[str, Callable[[Any], str]]] = {
     "together": ("test_accuracy", percent),
     "weights": ("state_digest", lambda digest: (digest or UNKNOWN)[:DIGEST_SHOWN]),
 }
+COLUMNS = ("state", "peers", "steps", "updates", "loss", "accuracy", "weights")
 COMPARISON_COLUMNS = ("steps", "alone", "together", "sent")
 
 
@@ -47,7 +48,8 @@ def progress_display(
 
     A terminal gets a live table and a progress bar. Other streams get a line every `LINES_EVERY_S`.
     """
-    print(f"{len(team)} nodes {target.headline}", file=screen.live_stream, flush=True)
+    goal = f"learn {TASK} in sparse mode; target: {percent(target.accuracy)} accuracy"
+    print(f"{len(team)} nodes {goal}", file=screen.live_stream, flush=True)
     if not screen.animated:
         yield _line_printer(screen, team, target)
         return

@@ -43,8 +43,6 @@ NODE_KEYS = (
     "state_digest",
 )
 
-COLUMNS = ("state", "peers", "steps", "updates", "loss", "accuracy", "weights")
-
 
 @dataclass(frozen=True, slots=True)
 class TargetProgress:
@@ -59,10 +57,6 @@ class DemoTarget:
     """All nodes end with identical weights, whose test accuracy is at least `accuracy`."""
 
     accuracy: float
-
-    @property
-    def headline(self) -> str:
-        return f"learn {TASK} in sparse mode; target: {percent(self.accuracy)} accuracy"
 
     def progress(self, team: Team) -> TargetProgress:
         if all(node.figure("paused") for node in team):

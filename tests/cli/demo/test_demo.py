@@ -22,9 +22,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from p2pnode.cli.demo import nodes as demo_nodes
-from p2pnode.cli.demo.display import cells, show_comparison
+from p2pnode.cli.demo.display import COLUMNS, cells, show_comparison
 from p2pnode.cli.demo.nodes import DemoNode
-from p2pnode.cli.demo.targets import COLUMNS, DemoTarget
+from p2pnode.cli.demo.targets import DemoTarget
 from p2pnode.cli.render import ExitStatus, Screen
 from p2pnode.config.config import Config
 from p2pnode.errors import ErrorCode
