@@ -23,7 +23,7 @@ def start_number(store: Store) -> int:
 
     The layout is `seconds | 0 | 20 random bits`. The zero bit leaves room for at least 2^20 model
     sequence numbers below the next second. If the clock went back and the store is an old copy,
-    peers report it; see `p2pnode.protocols.gossip.offers`.
+    peers report it; see `p2pnode.protocols.gossip.versions`.
     """
     newest = store.checkpoints.newest
     noted = store.note(START_NOTE) or ""
