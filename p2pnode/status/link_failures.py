@@ -53,8 +53,6 @@ class LinkFailure(StrEnum):
     CONNECTION_LOST = "connection lost"
     FRAME_TIMEOUT = "a frame took too long"
     BULK_CAP_REACHED = "today's data cap is nearly used up: model transfers are suspended"
-    DATA_CAP_REACHED = (
-        "all traffic is suspended: today's data cap is used up, or the node is paused"
-    )
+    DATA_CAP_REACHED = "all traffic is suspended: today's data cap is used up"
 
     INTERNAL_ERROR = "internal error"

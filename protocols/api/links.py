@@ -79,8 +79,6 @@ class ModelExchangeState:
     merges: int = 0  # Models of this peer that were merged.
     # Other authors' models that the peer can serve, oldest first.
     haves: dict[Digest, None] = field(default_factory=dict)
-    fetched_at: float | None = None  # When we last stored a chunk from the peer.
-    served_at: float | None = None  # When we last served chunks to the peer.
     merged_at: float | None = None
 
 

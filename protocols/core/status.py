@@ -52,7 +52,6 @@ class LinkStatus:
         offers: Number of model offers received from the peer.
         merges: Number of merges with the peer.
         last_merged_s: Time since the last merge with the peer.
-        last_exchange_s: Time since the last merge or transfer of a model, in either direction.
         score: Penalty points.
         bytes_sent: Upload to the peer.
         bytes_received: Download from the peer.
@@ -68,7 +67,6 @@ class LinkStatus:
     offers: int = 0
     merges: int = 0
     last_merged_s: float | None = None
-    last_exchange_s: float | None = None
     score: float = 0.0
     bytes_sent: int = 0
     bytes_received: int = 0
@@ -145,8 +143,6 @@ def _elapsed(at: float | None, now: float) -> float | None:
 
 def link_status(link: Link, *, active: bool, score: float, now: float) -> LinkStatus:
     """Return the status of a link at `now`."""
-    exchanges = (link.models.fetched_at, link.models.served_at, link.models.merged_at)
-    exchanged_at = max((at for at in exchanges if at is not None), default=None)
     return LinkStatus(
         peer_id=peer_text(link.peer),
         address=link.address,
@@ -158,7 +154,6 @@ def link_status(link: Link, *, active: bool, score: float, now: float) -> LinkSt
         merges=link.models.merges,
         score=score,
         last_merged_s=_elapsed(link.models.merged_at, now),
-        last_exchange_s=_elapsed(exchanged_at, now),
     )
 
 

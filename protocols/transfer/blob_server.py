@@ -112,7 +112,6 @@ class BlobServer:
             return
 
         blob.requested_at = turn.now
-        link.models.served_at = turn.now
         if want.digest in self._published:
             until = turn.now + want.count * self._limits.chunk_gap_s_max
             remember(self._reading, link.peer, (want.digest, until), SERVE_READERS_MAX)

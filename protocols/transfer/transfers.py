@@ -226,7 +226,6 @@ class Transfers:
         if leaf_hash is None:
             return None
 
-        link.models.fetched_at = turn.now
         if source is not None and is_awaited:
             source.on_chunk(turn.now)
             source.requested.remove(chunk.index)

@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -56,7 +55,7 @@ from p2pnode.protocols.api.events import (
     PublishStatistics,
     SetupMeasured,
 )
-from p2pnode.protocols.api.jobs import Request, Terms
+from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.records.statistics_mode import StatisticsStatus
 from p2pnode.status.alerts import Alert
 from p2pnode.status.node import NodeState
@@ -87,7 +86,6 @@ class LoopNode(Node):
         self._has_model = start.has_model
         self._channel = channel
         self._stop = stop
-        self._terms = Terms(first=0, count=0)
         self._mean: asyncio.Future[MeanReturned] | None = None
         self._setup_checked = asyncio.Event()
         self._expects_peers = False  # `join` reports its own waits.
@@ -175,16 +173,10 @@ class LoopNode(Node):
     def _send(self, event: NodeEvent) -> None:
         self._channel.send(encode_frame(["event", type(event).__name__, event]))
 
-    def _send_terms(self, terms: Terms) -> None:
-        self._terms = terms
-        if self._parts is not None and self._parts.active_hours.suspended:
-            terms = replace(terms, count=0, is_finishing=False)
-        self._send(TermsChanged(terms))
-
     def _on_effect(self, effect: Effect) -> None:
         match effect:
-            case TermsChanged(terms):
-                self._send_terms(terms)
+            case TermsChanged():
+                self._send(effect)
             case PaceChanged(pace):
                 if pace.is_ending and not (self._pace.is_ending or self._entry.is_finished):
                     self._send(Notice(RUN_WAS_ENDED))
@@ -203,14 +195,11 @@ class LoopNode(Node):
 
     def _check_alerts(self) -> None:
         if self.state is NodeState.RUNNING:
-            self._send_terms(self._terms)  # The active hours may have begun or ended.
             self.reporter.on_status(self.status())
 
     def _progress(self) -> SwarmProgress:
         parts = self._parts
-        is_paused = parts is not None and (
-            parts.jobs.progress.is_paused or parts.active_hours.suspended
-        )
+        is_paused = parts is not None and parts.jobs.progress.is_paused
         return collect_progress(self._driver.snapshot(), self.peer_id, is_paused=is_paused)
 
     def _has_peer_finished(self) -> bool:

@@ -33,7 +33,6 @@ def peer(number: int, **more: Any) -> dict[str, Any]:
         "round_trip_s": 0.0123,
         "offers": 5,
         "merges": 4,
-        "last_exchange_s": 3.2,
         "score": 1.5,
         "bytes_sent": 1_234_567,
         "bytes_received": 999,
@@ -197,7 +196,7 @@ def test_shows_rate_limits_and_data_cap() -> None:
 
 
 def test_peer_table_shows_route_and_round_trip() -> None:
-    relayed = peer(7, via="relayed", last_exchange_s=None, round_trip_s=None)
+    relayed = peer(7, via="relayed", round_trip_s=None)
     text = text_with(2, peer_list=[peer(1), relayed])
     first, second = (line.split() for line in text.splitlines() if line.startswith("…"))
     assert (
@@ -285,8 +284,6 @@ def test_sparse_mode_counts_entries_and_shows_the_interval() -> None:
 
 ACCURACY = {"metric": "accuracy", "test_metric": 0.934, "test_accuracy": 0.934}
 MEAN_ERROR = {"metric": "mean error", "test_metric": 2.652}
-OFF_HOURS = {"hours": "08:00-18:00", "idle": True, "until": "08:00"}
-ON_HOURS = OFF_HOURS | {"idle": False, "until": "18:00"}
 IN_ROUND = {"activity": "training", "round": 47, "trained": 38, "aggregated": 1}
 
 
@@ -296,11 +293,7 @@ IN_ROUND = {"activity": "training", "round": 47, "trained": 38, "aggregated": 1}
         (ACCURACY | {"alone_metric": 0.5}, r"accuracy 93.4 % \(alone 50.0 %\)"),
         (MEAN_ERROR | {"alone_metric": 3.0}, r"mean error 2.652 \(alone 3.000\)"),
         ({"data_problem": "sample 150 isn't used"}, "WARNING +sample 150 isn't used"),
-        ({"active": OFF_HOURS}, r"active +08:00-18:00; idle until 08:00\n"),
-        ({"active": ON_HOURS}, "active until 18:00"),
-        # The core does not know the active hours, so it still reports training.
-        ({"active": OFF_HOURS, "participation": IN_ROUND}, "training +idle"),
-        ({"active": ON_HOURS, "participation": IN_ROUND}, "training +training"),
+        ({"participation": IN_ROUND}, "training +training"),
         ({"access": AccessState.OPEN}, "ANY NODE may join"),
         ({"faults": {"forged offer": 3}}, "3×.*forged offer"),
         (

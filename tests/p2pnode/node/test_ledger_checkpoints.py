@@ -19,7 +19,7 @@ from p2pnode.learning.files.sum_store import NEW_FILE
 from p2pnode.node.persistence import ledger_writer
 from p2pnode.node.report_log import log_report
 from p2pnode.protocols.api.effects import Report, ReportKind
-from p2pnode.protocols.api.jobs import Adopted, Applied, Inspected, StepsTaken, Verdict
+from p2pnode.protocols.api.jobs import Adopted, Applied, Inspected, StepsTaken, TakeSteps, Verdict
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.status.node import StoragePart
@@ -69,6 +69,21 @@ def sum_of_last_checkpoint(directory: Path) -> str:
     return str(state["sum"])
 
 
+def forbid_steps(node: Any) -> None:
+    """Pause a node that has just started, and skip the round that it has already queued."""
+    node.pause(True)
+    jobs = node._parts.jobs
+    run = jobs._run
+
+    async def run_unless_training(job: object) -> None:
+        if isinstance(job, TakeSteps):
+            jobs.ledger_jobs.skip_round(job)
+        else:
+            await run(job)
+
+    jobs._run = run_unless_training
+
+
 @pytest.mark.quality
 async def test_lone_node_keeps_improving_and_restarts_without_loss(make: Make) -> None:
     async with make("a", process=True, **ALONE) as node:
@@ -82,8 +97,7 @@ async def test_lone_node_keeps_improving_and_restarts_without_loss(make: Make) -
     assert before.errors == 0
 
     async with make("a", **ALONE) as node:
-        assert node._parts is not None
-        node._parts.jobs.set_suspended(True)
+        forbid_steps(node)
         after = node.status()
         assert (after.ledger_entries, after.steps) == (before.ledger_entries, before.steps)
         assert after.ledger_digest == before.ledger_digest
@@ -93,29 +107,25 @@ async def test_lone_node_keeps_improving_and_restarts_without_loss(make: Make) -
         assert node.status().test_accuracy > LEARNED
 
 
-@pytest.mark.parametrize("state", ["training", "paused", "suspended"])
+@pytest.mark.parametrize("state", ["training", "paused"])
 async def test_checkpoint_belongs_to_the_saved_sum(make: Make, state: str) -> None:
     async with make("a", **SPARSE) as node:
         directory = node.config.data_dir
         await until(lambda: ledger_of(node).own_steps > 3)
-        assert node._parts is not None
         node.pause(state == "paused")
-        node._parts.jobs.set_suspended(state == "suspended")
         await node.checkpoint()
         # As a power cut would leave it.
         shutil.copytree(
             directory, directory.with_name("copy"), ignore=shutil.ignore_patterns("*.sock")
         )
         node.pause(False)
-        node._parts.jobs.set_suspended(False)
         published = ledger_of(node).own_steps
         await until(lambda: ledger_of(node).own_steps > published)
 
     copy = make("copy", **SPARSE)
     saved_sum = sum_of_last_checkpoint(copy.config.data_dir)
     async with copy:
-        assert copy._parts is not None
-        copy._parts.jobs.set_suspended(True)
+        forbid_steps(copy)
         assert copy.status().ledger_entries > 3
         await copy.checkpoint()
         assert sum_of_last_checkpoint(copy.config.data_dir) == saved_sum

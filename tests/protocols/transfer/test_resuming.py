@@ -244,26 +244,15 @@ def test_fetch_without_chunks_resumes_after_the_data_cap() -> None:
     assert asked(bench, 1, bench.do(ev.BulkAllowed(bulk=True))) == [0, 1, 2, 3]
 
 
-# --- last exchange --------------------------------------------------------------------------------
-
-
-def test_status_reports_the_last_exchange_and_merge() -> None:
+def test_status_reports_the_last_merge() -> None:
     bench = fetching(1)
-
-    def ago() -> tuple[float | None, ...]:
-        (peer,) = bench.status.peers
-        return peer.last_exchange_s, peer.last_merged_s
-
-    assert ago() == (None, None)
     for index in range(CHUNKS):
         send(bench, 1, index)
     bench.tick(1.0)
-    assert ago() == (1.0, None)
+    assert bench.status.peers[0].last_merged_s is None
     bench.round("mine", BIG)
-    assert ago() == (0.0, 0.0)
     bench.tick(0.5)
-    bench.say(1, Want(digest_of("mine", BIG), 0, 1))
-    assert ago() == pytest.approx((0.0, 0.5), abs=0.1)
+    assert bench.status.peers[0].last_merged_s == pytest.approx(0.5, abs=0.1)
 
 
 # --- arbitrary faults -----------------------------------------------------------------------------
