@@ -142,7 +142,7 @@ class UnsharedTensors:
         if checkpoint is None:
             return {}, []
         parameters = tensors.parameters_of(self._model)
-        live = self._latest | {name: parameters[name] for name in self._watch.names}
+        live = self.copy() | {name: parameters[name] for name in self._watch.names}
         saved = {
             name: checkpoint.tensor(f"model.{name}")
             for name in live
