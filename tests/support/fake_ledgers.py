@@ -32,12 +32,12 @@ from p2pnode.protocols.sparse.sync_interval import fragment_entries
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.entries import (
+    FORGOTTEN_LOGS,
     EntryCode,
     EntryRange,
     PrefixHash,
     SavedLedger,
     SignedBatch,
-    counts_of,
 )
 from p2pnode.protocols.wire.identity import LogId, author_of
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
@@ -117,6 +117,11 @@ class Disk:
         self.batches = [batch for batch in self.batches if batch.first in steps.get(batch.log, ())]
         self.bases = tuple(base for base, _ in retained)
         self.checkpoint = checkpoint
+
+
+def counts_of(vector: Iterable[PrefixHash]) -> dict[LogId, int]:
+    """Return the number of entries of each listed log."""
+    return {prefix.log: prefix.count for prefix in vector if prefix.log != FORGOTTEN_LOGS}
 
 
 def values_of(span: EntryRange, width: int) -> Iterable[tuple[int, int]]:
