@@ -27,7 +27,7 @@ from tools.api_page import api_blocks
 REFERENCE = Path(__file__).parents[1] / "docs/reference"
 BLOCK = re.compile(r"<!-- generated: ([\w ]+) -->\n(.*?)<!-- end -->", re.DOTALL)
 # Options that are described once, with the help that they have in `p2pnode run`.
-COMMON_OPTIONS = ("--data-dir", "--config", "--set", "--dashboard", "--json")
+COMMON_OPTIONS = ("--data-dir", "--config", "--set", "--json")
 # Flags of `p2pnode run` whose help adds nothing to the setting of the same name.
 SETTING_FLAGS = (
     *("--task", "--mode", "--merge", "--swarm", "--run", "--steps", "--min-members", "--name"),

@@ -132,11 +132,8 @@ def peers(
     directory = node_directory(data_dir, config)
     document = ask(directory, {"do": "peers"})
     links = [from_json(LinkStatus, peer) for peer in document["peers"]]
-    lines = status_view.link_table(links)
+    lines = [line for link in links for line in status_view.peer_lines(link)]
     lines += map(_describe_member, document["roster"])
-    # A ban needs the whole id, and an open swarm has no roster.
-    members = {member["peer_id"] for member in document["roster"]}
-    lines += [link.peer_id for link in links if link.peer_id not in members]
     notes = [] if document["peers"] else ["no peers yet; the node keeps trying"]
     notes += [f"banned: {peer}" for peer in document["banned"]]
     Screen(as_json).answer(document, "\n".join(lines), "\n".join(notes))

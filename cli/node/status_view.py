@@ -111,7 +111,8 @@ def status_lines(status: NodeStatus, directory: Path, *, verbose: bool = False) 
     blocks = [_aligned(answers), _aligned(context), evaluation_lines(status.evaluation)]
     if verbose:
         blocks.append(_aligned([*_exchange_rows(status), *_component_rows(status)]))
-        blocks.append(link_table(status.peer_list))
+        if status.peer_list:
+            blocks.append(plain(PEER_COLUMNS, map(_peer_cells, status.peer_list)))
     return "\n\n".join("\n".join(block) for block in blocks if block).splitlines()
 
 
@@ -480,9 +481,9 @@ def _peer_cells(link: LinkStatus) -> tuple[str, ...]:
     )
 
 
-def link_table(links: Sequence[LinkStatus]) -> list[str]:
-    """Return a table with one row per link, or nothing without links."""
-    return plain(PEER_COLUMNS, map(_peer_cells, links)) if links else []
+def peer_lines(link: LinkStatus) -> list[str]:
+    """Describe one peer in 80 columns. The first line holds only its id, for easy copying."""
+    return [link.peer_id, f"  {link.via} at {_short_address(link)} for {duration(link.since_s)}"]
 
 
 def member_rows(status: NodeStatus) -> list[tuple[str, ...]]:
