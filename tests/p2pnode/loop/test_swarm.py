@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import cProfile
 import math
 import multiprocessing
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -41,10 +41,11 @@ def test_continues_from_the_data_directory(ann: Site) -> None:
         ann.train(200, step_s=0)
         status = asyncio.run(in_a_notebook(swarm.status))
         assert (status.swarm, status.samples, status.task) == ("greenhouse", 200, "custom-loop")
-        began = time.process_time()
-        for _ in range(10_000):
-            swarm.step()
-        assert time.process_time() - began < 1.0, "an idle step takes under 0.1 ms on a slow CPU"
+        with cProfile.Profile() as profile:
+            for _ in range(10_000):
+                swarm.step()
+        calls = sum(function.callcount for function in profile.getstats())
+        assert calls / 10_000 < 200, "an idle step makes about 150 calls"
     before = ann.weights
     with ann.join(math.inf, continue_finished=True) as swarm:
         assert swarm.steps == 10_200

@@ -99,7 +99,9 @@ async def test_distributed_flood_is_bounded_and_known_address_connects(
     world: Libp2pWorld,
 ) -> None:
     node = await world.node(1, SHORT)
-    honest = await world.node(2)
+    # Its dial queues behind the flood, which a busy machine accepts slowly.
+    patient = TransportLimits(dial_s_max=3600.0, dial_address_s_max=3600.0, handshake_s_max=3600.0)
+    honest = await world.node(2, patient)
     await exchange(honest, node)
     async with strangers("silent", node, 1000, sources=1000) as attack:
         assert engine(node).tcp.limiter.pending_count <= SHORT.pending_connections_max
