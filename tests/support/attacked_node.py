@@ -9,7 +9,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,6 +19,7 @@ import trio
 
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from tests.support.transports import Node
+from tests.support.waiting import COME_S
 
 # Set to 10 for attacks of full size.
 SCALE = int(os.environ.get("HOSTILE_SCALE", "1"))
@@ -45,7 +46,7 @@ class Attack:
     async def left(self) -> int:
         """Return the number of open connections, once it has stopped falling."""
         assert self.process.stdout is not None
-        async with asyncio.timeout(10 + 20 * SCALE):
+        async with asyncio.timeout(COME_S * SCALE):
             found: dict[str, float] = json.loads(await self.process.stdout.readline())
         return int(found["left"])
 
@@ -65,7 +66,7 @@ async def strangers(phase: str, node: Node, count: int, sources: int) -> AsyncIt
     process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe)
     assert process.stdout is not None
     try:
-        async with asyncio.timeout(60 * SCALE):
+        async with asyncio.timeout(COME_S * SCALE):
             summary = json.loads(await process.stdout.readline())
         yield Attack(summary["held"], summary["refused"], summary["took_s"], process)
     finally:
@@ -74,9 +75,9 @@ async def strangers(phase: str, node: Node, count: int, sources: int) -> AsyncIt
         await process.communicate()
 
 
-async def exchange(honest: Node, node: Node) -> float:
-    """Open a link, exchange a frame each way, and close it. Return the seconds taken."""
-    began = time.monotonic()
+async def exchange(honest: Node, node: Node) -> None:
+    """Open a link, exchange a frame each way, and close it."""
+    end = time.monotonic() + COME_S
     ups = len(honest.all(PeerUp))
     frames = len(honest.all(Frame))
     downs = len(honest.all(PeerDown))
@@ -88,32 +89,14 @@ async def exchange(honest: Node, node: Node) -> float:
         )
         if len(honest.all(PeerUp)) > ups:
             break
+        assert time.monotonic() < end, honest.all(DialFailed)[-1]
         await asyncio.sleep(0.1)
     honest.transport.send(node.peer, b"hello")
     await node.next(Frame, node_frames + 1)
     node.transport.send(honest.peer, b"hello yourself")
     await honest.next(Frame, frames + 1)
-    took = time.monotonic() - began
     honest.transport.hangup(node.peer, "done")
     await honest.next(PeerDown, downs + 1)
-    return took
-
-
-@asynccontextmanager
-async def most(figure: Callable[[], int]) -> AsyncIterator[list[int]]:
-    """Track the maximum of `figure` during the block, in a one-element list."""
-    found = [0]
-
-    async def watch() -> None:
-        while True:
-            found[0] = max(found[0], figure())
-            await asyncio.sleep(0.02)
-
-    watching = asyncio.create_task(watch())
-    try:
-        yield found
-    finally:
-        watching.cancel()
 
 
 def tasks(task: Any) -> Iterator[Any]:
@@ -153,7 +136,7 @@ def alive(*kinds: type) -> int:
     return sum(type(thing) in kinds for thing in gc.get_objects())
 
 
-async def forgotten(*kinds: type, but: int, seconds: float = 10) -> bool:
+async def forgotten(*kinds: type, but: int, seconds: float = COME_S) -> bool:
     """Return whether the number of live instances soon falls to the allowed count.
 
     A waiting loop may still reference the last instance that it handled.
@@ -169,7 +152,7 @@ def resident() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-async def settled(node: Node, before: Usage, seconds: float = 10) -> Usage:
+async def settled(node: Node, before: Usage, seconds: float = COME_S) -> Usage:
     """Return the usage after connections have closed. Wait at most `seconds`."""
     until = time.monotonic() + seconds
     while True:

@@ -46,7 +46,6 @@ NO_PACKET_INFO = 0x1000
 TCP = 6
 UDP = 17
 PORT_FIRST = 20_000  # outer ports are never the inner ones: no port preservation to rely on
-READY_S_MAX = 10.0
 
 
 def why_not() -> str:
@@ -57,7 +56,7 @@ def why_not() -> str:
         return "/dev/net/tun isn't there or isn't ours to open"
     for command in (["unshare", "--version"], ["nsenter", "--version"], ["ip", "-V"]):
         try:
-            subprocess.run(command, check=True, capture_output=True, timeout=10)
+            subprocess.run(command, check=True, capture_output=True, timeout=COME_S)
         except (OSError, subprocess.SubprocessError):
             return f"the command {command[0]} is not there"
     trial = [
@@ -127,7 +126,7 @@ class Lab:
         )
         self._stack.callback(_end, process)
         assert process.stdout is not None
-        ready, _, _ = select.select([process.stdout], [], [], READY_S_MAX)
+        ready, _, _ = select.select([process.stdout], [], [], COME_S)
         assert ready, "the router didn't start"
         assert process.stdout.readline().strip() == "ready"
         return place
@@ -280,7 +279,7 @@ def _route(inner_pid: int, kind: str, address: str, inner: str, outer: str) -> N
         ["ip", "link", "set", outer, "mtu", str(MTU), "up"],
         ["ip", "route", "add", f"{address}/32", "dev", outer],
     ):
-        subprocess.run(command, check=True, timeout=10)
+        subprocess.run(command, check=True, timeout=COME_S)
     print("ready", flush=True)
     router = Router(kind, address)
     ways = {devices[0]: (devices[1], router.outward), devices[1]: (devices[0], router.inward)}

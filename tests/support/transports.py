@@ -16,7 +16,7 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import TypeVar
 
@@ -27,11 +27,24 @@ from p2pnode.network.transport import Transport, TransportEvent
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp, Reachable
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
-from tests.support.waiting import COME_S
+from tests.support.waiting import COME_S, NEVER_S
 
 OWN = os.environ.setdefault("TESTS_OF", str(os.getpid()))
 E = TypeVar("E", PeerUp, PeerDown, DialFailed, Frame, Reachable)
 Event = TransportEvent
+
+# Only a hangup times out. A test shortens one more timeout, and thus knows which has fired.
+PATIENT = TransportLimits(
+    control_read_s_max=NEVER_S,
+    read_s_max=NEVER_S,
+    write_s_max=NEVER_S,
+    dial_s_max=NEVER_S,
+    dial_address_s_max=NEVER_S,
+    handshake_s_max=NEVER_S,
+    link_setup_s_max=NEVER_S,
+    keepalive_s_max=NEVER_S,
+    negotiation_s_max=NEVER_S,
+)
 
 
 def seed(number: int) -> bytes:
@@ -41,6 +54,11 @@ def seed(number: int) -> bytes:
     previous peer.
     """
     return sha256(f"{OWN} {number}".encode()).digest()
+
+
+def frame_timeouts(seconds: float) -> TransportLimits:
+    """Return limits under which reading or writing a frame times out after `seconds`."""
+    return replace(PATIENT, read_s_max=seconds, write_s_max=seconds, control_read_s_max=seconds)
 
 
 def growing_timeouts(first_s: float) -> Iterator[float]:

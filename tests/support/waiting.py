@@ -8,8 +8,11 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+# The limit against hangs, for anything that must happen.
 # `tools.planted` uses a shorter timeout, because many of its waits are expected to fail.
 COME_S = float(os.environ.get("COME_S", "120"))
+# For a timeout of the product that must not be what ends a wait. The test would fail long before.
+NEVER_S = 3600.0
 
 
 async def until(

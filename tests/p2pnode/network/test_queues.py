@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import time
-from collections.abc import Callable
 
 import pytest
 
 from p2pnode.network.libp2p.transport import CONTROL_QUEUE_FRAMES_MAX
 from p2pnode.network.limits import YAMUX_WINDOW_BYTES, TransportLimits
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp
-from tests.support.timing import also_timed
-from tests.support.transports import Node, World
+from tests.support.transports import PATIENT, Node, World
 from tests.support.waiting import COME_S
 
 pytestmark = pytest.mark.realtime
@@ -21,9 +18,6 @@ pytestmark = pytest.mark.realtime
 LIMITS = TransportLimits()
 CHUNK = bytes(256 * 1024)
 MODEL_BYTES = 64 << 20
-# A round trip during a 64 MiB transfer in one busy process. Behind a model it would take longer.
-PING_S_MAX = 0.5
-NOISE_S = 0.02  # machine noise between two median round trips
 
 
 class Echo(Node):
@@ -63,23 +57,14 @@ async def meet(alice: Node, bob: Node) -> Node:
 _numbers = itertools.count()
 
 
-async def round_trips(alice: Node, bob: Node, count: int) -> list[float]:
-    """Return the sorted round-trip times in seconds."""
-    took = []
-    for _ in range(count):
-        number = next(_numbers)
-        began = time.perf_counter()
-        alice.transport.send(bob.peer, b"ping%d" % number)
-        await alice.until(lambda: alice.events[-1] == Frame(bob.peer, b"pong%d" % number))  # noqa: B023
-        took.append(time.perf_counter() - began)
-        await asyncio.sleep(0.005)
-    return sorted(took)
+async def ping(alice: Node, bob: Node) -> None:
+    number = next(_numbers)
+    alice.transport.send(bob.peer, b"ping%d" % number)
+    await alice.until(lambda: alice.events[-1] == Frame(bob.peer, b"pong%d" % number))
+    await asyncio.sleep(0.005)
 
 
-@also_timed
-async def test_pings_overtake_model_transfer(
-    world: World, timed: bool, record_property: Callable[[str, object], None]
-) -> None:
+async def test_pings_overtake_model_transfer(world: World) -> None:
     alice = await world.node(1)
     bob = await echo(world, 2)
     await meet(alice, bob)
@@ -90,29 +75,21 @@ async def test_pings_overtake_model_transfer(
         while queued < MODEL_BYTES and alice.transport.send(bob.peer, CHUNK, bulk=True):
             queued += len(CHUNK)
 
-    took: list[float] = []
     while queued < MODEL_BYTES or bob.models * len(CHUNK) < MODEL_BYTES:
         feed()
         models_before = bob.models
-        took += await round_trips(alice, bob, 1)
+        await ping(alice, bob)
         # Only chunks that are already in the receiver's queue and window may precede the ping.
         ahead_bytes = (bob.models_at_last_ping - models_before) * len(CHUNK)
         assert ahead_bytes < 0.75 * LIMITS.bulk_queue_bytes_max
-    # Skip the slowest: if the kernel prunes a full receive queue, it retransmits seconds later.
-    *took, _ = sorted(took)
-    record_property("p50_ms", round(1000 * took[len(took) // 2], 1))
-    record_property("p99_ms", round(1000 * took[int(len(took) * 0.99)], 1))
-    if timed:
-        assert took[int(len(took) * 0.99)] < PING_S_MAX
     assert alice.all(PeerDown) == []
 
 
-@also_timed
-async def test_frozen_peers_do_not_delay_pings(world: World, timed: bool) -> None:
-    alice = await world.node(1)
+async def test_frozen_peers_do_not_delay_pings(world: World) -> None:
+    """No write times out, so a ping that waited for a frozen peer would never arrive."""
+    alice = await world.node(1, PATIENT)
     bob = await echo(world, 2)
     await meet(alice, bob)
-    before = await round_trips(alice, bob, 100)
     for number in (3, 4):
         frozen, addresses = await world.remote(number)
         alice.transport.dial(frozen, addresses)
@@ -123,9 +100,8 @@ async def test_frozen_peers_do_not_delay_pings(world: World, timed: bool) -> Non
         for _ in range(2 * CONTROL_QUEUE_FRAMES_MAX):
             alice.transport.send(frozen, CHUNK[:1000])
     await asyncio.sleep(0.2)
-    after = await round_trips(alice, bob, 100)
-    if timed:
-        assert after[50] < before[50] + NOISE_S
+    for _ in range(100):
+        await ping(alice, bob)
     assert alice.all(PeerDown) == []
 
 

@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import replace
-from itertools import pairwise
+from collections import Counter
+from itertools import combinations
+from typing import NamedTuple
 
 import pytest
+import trio
+from trio.testing import MockClock
 
 from p2pnode.config.rates import Rates
+from p2pnode.network.libp2p.host.shaping import ByteMeter
 from p2pnode.network.limits import TransportLimits
-from p2pnode.network.rate_limit import BURST_S
+from p2pnode.network.rate_limit import RateLimiter
 from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
-from tests.support.transports import Node, World
-from tests.support.waiting import COME_S
+from tests.support.transports import Node, World, frame_timeouts, growing_timeouts
+from tests.support.waiting import COME_S, NEVER_S
 
 pytestmark = pytest.mark.realtime
 
 RATE = 200_000
 SECONDS = 6.5
-WINDOW_S = 5.0
 # Any ten seconds carry at most 5% more than the rate, and bursts do not grow with time.
 OVER_S = 0.05 * 10
 SEARCH_S = 0.02  # between two samples of the counters
@@ -45,93 +48,115 @@ def wire(node: Node) -> tuple[int, int]:
     return total.bytes_sent, total.bytes_received
 
 
-def over(samples: list[tuple[float, int]], since: float) -> float:
-    """Return the largest excess over the rate in any `WINDOW_S` that begins after `since`.
+class Sample(NamedTuple):
+    """A byte count that was read between two times."""
 
-    The excess is measured in seconds at that rate.
-    """
-    best = 0.0
-    first = 0
-    for now, size in samples:
-        while samples[first][0] < max(since, now - WINDOW_S):
-            first += 1
-        if now - samples[first][0] > 0.98 * WINDOW_S:
-            best = max(best, (size - samples[first][1]) / RATE - (now - samples[first][0]))
-    return best
+    earliest: float
+    size: int
+    latest: float
 
 
-def stood_still(samples: list[tuple[float, int]]) -> float:
-    """Return the seconds for which this process stalled, beyond what a rate limiter makes up.
+def excess_s(samples: list[Sample]) -> float:
+    """Return the largest excess over the rate between two samples, in seconds at that rate."""
+    steady = [sample for sample in samples if sample.size > RATE]  # After the initial windows.
+    return max(
+        (last.size - first.size) / RATE - (last.latest - first.earliest)
+        for first, last in combinations(steady, 2)
+    )
 
-    A rate guarantees no bytes for stalled time. Stalls happen under load: a full garbage collection
-    in a test process takes 0.25 s of CPU time.
-    """
-    times = [now for now, _ in samples]
-    return sum(max(0.0, then - now - SEARCH_S - BURST_S) for now, then in pairwise(times))
 
+@pytest.fixture
+def charged(monkeypatch: pytest.MonkeyPatch) -> Counter[RateLimiter]:
+    """The bytes that each rate limiter has counted and not refunded."""
+    sizes = Counter[RateLimiter]()
+    spend = RateLimiter.spend
+    refund = RateLimiter.refund
 
-async def slowest_round_trip(alice: Node, bob: Node, end: float) -> float:
-    slowest = 0.0
-    number = 0
-    while time.monotonic() < end:
-        number += 1
-        began = time.monotonic()
-        for a, b in ((alice, bob), (bob, alice)):
-            a.transport.send(b.peer, b"news %d" % number)
-            await b.until(lambda: Frame(a.peer, b"news %d" % number) in b.events[-100:])  # noqa: B023
-        slowest = max(slowest, time.monotonic() - began)
-        await asyncio.sleep(0.1)
-    return slowest
+    def counted_spend(limiter: RateLimiter, size: int, now: float) -> float:
+        sizes[limiter] += size
+        return spend(limiter, size, now)
+
+    def counted_refund(limiter: RateLimiter, size: int) -> None:
+        sizes[limiter] -= size
+        refund(limiter, size)
+
+    monkeypatch.setattr(RateLimiter, "spend", counted_spend)
+    monkeypatch.setattr(RateLimiter, "refund", counted_refund)
+    return sizes
 
 
 @pytest.mark.long
-async def test_rate_limits_hold_on_wire_in_any_window(world: World) -> None:
-    sender, readers = await hub(world, 1, Rates(upload=RATE))
-    reader, senders = await hub(world, 11, Rates(download=RATE))
-    began = time.monotonic()
-    talk = [
-        asyncio.create_task(slowest_round_trip(sender, readers[0], began + SECONDS)),
-        asyncio.create_task(slowest_round_trip(reader, senders[0], began + SECONDS)),
-    ]
-    up: list[tuple[float, int]] = []
-    down: list[tuple[float, int]] = []
-    while (now := time.monotonic() - began) < SECONDS:
-        for alice, bob in [(sender, other) for other in readers] + [
-            (other, reader) for other in senders
-        ]:
-            while alice.transport.send(bob.peer, FRAME, bulk=True):
-                pass
-        up.append((now, wire(sender)[0]))
-        down.append((now, wire(reader)[1]))
+@pytest.mark.parametrize("direction", ["upload", "download"])
+async def test_rate_limits_hold_on_wire_in_any_window(
+    world: World, charged: Counter[RateLimiter], direction: str
+) -> None:
+    middle, others = await hub(world, 1, Rates(**{direction: RATE}))
+    is_upload = direction == "upload"
+    pairs = [(middle, other) if is_upload else (other, middle) for other in others]
+    samples: list[Sample] = []
+    size = 0
+    async with asyncio.timeout(COME_S):
+        while size < RATE * SECONDS:
+            for alice, bob in pairs:
+                while alice.transport.send(bob.peer, FRAME, bulk=True):
+                    pass
+            await asyncio.sleep(SEARCH_S)
+            earliest = time.monotonic()
+            sent, received = wire(middle)
+            size = sent if is_upload else received
+            samples.append(Sample(earliest, size, time.monotonic()))
+    assert excess_s(samples) <= OVER_S
+    [limiter] = [limiter for limiter in charged if limiter.rate == RATE]
+    charged_bytes = charged[limiter]
+    assert max(wire(middle)) >= 0.95 * charged_bytes, "part of the rate is wasted"
+    links = middle.transport.traffic().values()
+    shares = [link.bytes_sent if is_upload else link.bytes_received for link in links]
+    assert max(shares) - min(shares) <= 0.25 * max(shares) + 2 * len(FRAME), "a link is starved"
+
+    # From now on, whatever waits for the limiter never arrives.
+    limiter.book = lambda size, now: NEVER_S  # type: ignore[method-assign]
+    for number in range(10):
+        news = b"news %d" % number
+        for alice, bob in ((middle, others[0]), (others[0], middle)):
+            alice.transport.send(bob.peer, news)
+            await bob.until(lambda: Frame(alice.peer, news) in bob.events)  # noqa: B023
         await asyncio.sleep(SEARCH_S)
-    for samples in (up, down):
-        assert over(samples, since=1.0) <= OVER_S
-        assert samples[-1][1] >= 0.95 * RATE * (samples[-1][0] - stood_still(samples))
-    sent = [traffic.bytes_sent for traffic in sender.transport.traffic().values()]
-    received = [traffic.bytes_received for traffic in reader.transport.traffic().values()]
-    for shares in (sent, received):
-        assert max(shares) - min(shares) <= 0.25 * max(shares) + 2 * len(FRAME), "a link is starved"
-    assert max(await asyncio.gather(*talk)) < 0.5
-    for node in (sender, reader):
-        assert node.all(PeerDown) == []
+    assert middle.all(PeerDown) == []
+
+
+def test_bulk_waits_no_longer_than_rate_requires() -> None:
+    async def transfer_s() -> float:
+        meter = ByteMeter(Rates(upload=RATE))
+        began = trio.current_time()
+        for sent in range(100):
+            await meter.wait_for_bulk(meter.counter.up, len(FRAME), trio.CancelScope())
+            assert trio.current_time() - began <= sent * len(FRAME) / RATE + 1e-6
+        return trio.current_time() - began
+
+    virtual_s = trio.run(transfer_s, clock=MockClock(autojump_threshold=0))
+    assert virtual_s == pytest.approx(100 * len(FRAME) / RATE, rel=0.05)
 
 
 async def test_rate_limited_frame_does_not_time_out(world: World) -> None:
-    hasty = replace(LIMITS, write_s_max=1.0, read_s_max=1.0, control_read_s_max=1.0)
-
-    async def slow(number: int, up: Rates, down: Rates) -> None:
-        alice = await world.node(number, hasty, rates=up)
-        bob = await world.node(number + 1, hasty, rates=down)
+    async def arrives(number: int, timeout_s: float, up: Rates, down: Rates) -> bool:
+        alice = await world.node(number, frame_timeouts(timeout_s), rates=up)
+        bob = await world.node(number + 1, frame_timeouts(timeout_s), rates=down)
         await world.link(alice, bob)
         began = time.monotonic()
         alice.transport.send(bob.peer, bytes(LIMITS.bulk_frame_bytes_max), bulk=True)
+        await bob.until(lambda: bool(bob.all(Frame) or bob.all(PeerDown)))
+        if alice.all(PeerDown) or bob.all(PeerDown):
+            return False
         assert len((await bob.next(Frame)).data) == LIMITS.bulk_frame_bytes_max
-        assert time.monotonic() - began > 2.0
-        assert alice.all(PeerDown) == bob.all(PeerDown) == []
+        assert time.monotonic() - began > 2 * timeout_s
+        return True
 
-    await asyncio.gather(
-        slow(1, Rates(upload=100_000), Rates()), slow(3, Rates(), Rates(download=100_000))
-    )
+    for timeout_s in growing_timeouts(1.0):
+        rate = int(100_000 / timeout_s)
+        upload = arrives(1, timeout_s, Rates(upload=rate), Rates())
+        download = arrives(3, timeout_s, Rates(), Rates(download=rate))
+        if all(await asyncio.gather(upload, download)):
+            break
 
 
 async def test_slower_side_sets_rate(world: World) -> None:
@@ -141,7 +166,7 @@ async def test_slower_side_sets_rate(world: World) -> None:
     began = time.monotonic()
     alice.transport.send(bob.peer, bytes(200_000), bulk=True)
     await bob.next(Frame)
-    assert 1.6 < time.monotonic() - began < COME_S
+    assert time.monotonic() - began > 1.6
 
 
 async def test_exhausted_data_cap_closes_links_until_raised(

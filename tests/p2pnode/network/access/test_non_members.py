@@ -33,9 +33,9 @@ from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 from p2pnode.protocols.wire.members import SKEW_S_MAX, sign_creator_admission
 from p2pnode.protocols.wire.messages import RecordKind
 from p2pnode.status.link_failures import LinkFailure
+from tests.support.attacked_node import port
 from tests.support.hostile_client import line
-from tests.support.timing import also_timed
-from tests.support.transports import Libp2pWorld, Node, seed
+from tests.support.transports import PATIENT, Libp2pWorld, Node, seed
 from tests.support.waiting import COME_S, until
 
 ATTEMPTS = int(os.environ.get("ACCESS_ATTEMPTS", "40"))
@@ -66,8 +66,8 @@ class Swarm:
         self.bob: Node
 
     async def open(self) -> None:
-        self.alice = await self.world.node(1, admission=self.admission)
-        self.bob = await self.world.node(2, admission=self.invited(2))
+        self.alice = await self.world.node(1, PATIENT, admission=self.admission)
+        self.bob = await self.world.node(2, PATIENT, admission=self.invited(2))
         await self.world.link(self.bob, self.alice)
 
     def invited(self, number: int, seconds: float = 3600) -> Access:
@@ -104,11 +104,10 @@ async def refusals(node: Node, peer: PeerId, addresses: tuple[str, ...], times: 
 
 async def plaintext_to_us(swarm: Swarm, times: int) -> list[str]:
     """Offer security protocols other than Noise, and return the node's response to each."""
-    port = int(swarm.alice.transport.addresses[0].split("/")[4])
     responses = []
     for number in range(times):
         offer = ("/plaintext/2.0.0", "/secio/1.0.0", "/tls/1.0.0", "/noise/ix")[number % 4]
-        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        reader, writer = await asyncio.open_connection("127.0.0.1", port(swarm.alice))
         writer.write(line("/multistream/1.0.0") + line(offer))
         async with asyncio.timeout(COME_S):
             assert await reader.readexactly(len(line("/multistream/1.0.0"))) == line(
@@ -132,16 +131,16 @@ async def plaintext_from_us(swarm: Swarm, times: int) -> list[str]:
             writer.close()
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
-    host, port = server.sockets[0].getsockname()[:2]
+    host, server_port = server.sockets[0].getsockname()[:2]
     async with server:
-        node = await swarm.world.node(11, admission=swarm.invited(11))
-        return await refusals(node, identity(99), (f"/ip4/{host}/tcp/{port}",), times)
+        node = await swarm.world.node(11, PATIENT, admission=swarm.invited(11))
+        return await refusals(node, identity(99), (f"/ip4/{host}/tcp/{server_port}",), times)
 
 
 async def another_key(swarm: Swarm, times: int) -> list[str]:
     """Dial a peer, and get a response from a different identity."""
-    eve = await swarm.world.node(12, admission=OpenAdmission())
-    node = await swarm.world.node(13, admission=swarm.invited(13))
+    eve = await swarm.world.node(12, PATIENT, admission=OpenAdmission())
+    node = await swarm.world.node(13, PATIENT, admission=swarm.invited(13))
     address = eve.transport.addresses[0].rpartition("/p2p/")[0]
     reasons = await refusals(node, identity(99), (address,), times)
     assert set(reasons) == {LinkFailure.OTHER_PEER}
@@ -149,7 +148,7 @@ async def another_key(swarm: Swarm, times: int) -> list[str]:
 
 
 async def dial_with(swarm: Swarm, number: int, admission: AdmissionCheck, times: int) -> list[str]:
-    node = await swarm.world.node(number, admission=admission)
+    node = await swarm.world.node(number, PATIENT, admission=admission)
     return await refusals(node, swarm.alice.peer, swarm.alice.transport.addresses, times)
 
 
@@ -188,54 +187,40 @@ def stranger_kinds(swarm: Swarm) -> dict[str, Callable[[int], Awaitable[list[str
     }
 
 
-async def serve_meanwhile(swarm: Swarm, gaps: list[float]) -> None:
-    """Send requests from Bob to Alice repeatedly, and record the latency of each."""
+async def serve_meanwhile(swarm: Swarm) -> None:
+    """Send requests from Bob to Alice repeatedly."""
     while True:
         count = len(swarm.bob.all(Frame))
-        began = time.monotonic()
         assert swarm.bob.transport.send(swarm.alice.peer, b"ping")
         await swarm.alice.next(Frame, count + 1)
         assert swarm.alice.transport.send(swarm.bob.peer, b"pong")
         await swarm.bob.next(Frame, count + 1)
-        gaps.append(time.monotonic() - began)
         await asyncio.sleep(0.02)
 
 
 @pytest.mark.realtime
-@also_timed
-async def test_non_members_are_refused_while_members_are_served(swarm: Swarm, timed: bool) -> None:
-    gaps: list[float] = []
-    serving = asyncio.create_task(serve_meanwhile(swarm, gaps))
+async def test_non_members_are_refused_while_members_are_served(swarm: Swarm) -> None:
+    """No handshake times out, so a member that waited for the silent stranger would hang."""
+    _, silent = await asyncio.open_connection("127.0.0.1", port(swarm.alice))
+    serving = asyncio.create_task(serve_meanwhile(swarm))
     kinds = stranger_kinds(swarm)
     assert len(kinds) == KINDS
     times = -(-ATTEMPTS // KINDS)
-    began = time.monotonic()
     answers = dict(
         zip(kinds, await asyncio.gather(*(kind(times) for kind in kinds.values())), strict=True)
     )
-    seconds = time.monotonic() - began
-    served_meanwhile = len(gaps)
-    await until(lambda: len(gaps) > served_meanwhile or serving.done())
+    served_meanwhile = len(swarm.bob.all(Frame))
+    await until(lambda: len(swarm.bob.all(Frame)) > served_meanwhile or serving.done())
     assert not serving.done(), "a member was cut off"
     serving.cancel()
+    silent.close()
     assert swarm.admitted_strangers() == set()
     assert {kind: len(reasons) for kind, reasons in answers.items()} == dict.fromkeys(kinds, times)
     assert set(answers["plaintext to us"]) == {"na"}
     for kind in ("another secret", "an expired invitation", "banned"):
-        assert set(answers[kind]) <= {LinkFailure.NOT_ADMITTED, LinkFailure.TIMEOUT}, kind
-        assert answers[kind].count(LinkFailure.NOT_ADMITTED) > times // 2, (
-            f"{kind}: the admission check was not reached"
-        )
-    print(
-        f"{times * KINDS} attempts, 0 links, {seconds:.1f} s; {len(gaps)} answers to a member "
-        f"meanwhile, half within {1000 * sorted(gaps)[len(gaps) // 2]:.0f} ms, all within "
-        f"{1000 * max(gaps):.0f} ms"
-    )
-    if timed:
-        assert served_meanwhile > 5
-        assert sorted(gaps)[len(gaps) // 2] < 1.0
+        assert set(answers[kind]) == {LinkFailure.NOT_ADMITTED}, kind
     late = await swarm.world.node(
-        3, admission=make_access(3, replace(swarm.admission.keyring, created=b""))
+        3, PATIENT, admission=make_access(3, replace(swarm.admission.keyring, created=b""))
     )
     await swarm.world.link(late, swarm.alice)
 

@@ -33,9 +33,10 @@ from p2pnode.network.discovery.mdns import (
     swarm_tag,
 )
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
+from tests.support.cpu import slowdown
 from tests.support.namespaces import CLONE_NEWNET, shell
 from tests.support.namespaces import namespace as namespace
-from tests.support.waiting import COME_S, until
+from tests.support.waiting import COME_S, NEVER_S, until
 
 RENDEZVOUS = b"r" * 20
 OTHER = b"o" * 20
@@ -89,13 +90,14 @@ async def on_air(number: int, rendezvous: bytes = RENDEZVOUS) -> AsyncIterator[R
 
 
 @pytest.mark.realtime
-async def test_members_find_each_other_and_no_other_swarm(namespace: None) -> None:
+async def test_members_find_each_other_and_no_other_swarm(
+    namespace: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mdns, "CHECK_S", NEVER_S)  # The first announcement must be enough.
     async with on_air(1) as alice, on_air(3, OTHER) as stranger:
         await until(lambda: alice.calls and stranger.calls)
-        began = time.monotonic()
         async with on_air(2) as bob:
             await until(lambda: alice.found and bob.found)
-            assert time.monotonic() - began < mdns.CHECK_S
             await asyncio.sleep(0.5)
     assert set(alice.found) == {address(2)}
     assert set(bob.found) == {address(1)}
@@ -320,7 +322,7 @@ async def test_flood_of_services_is_bounded(
         async with on_air(2) as bob:
             await until(lambda: address(2) in alice.found and address(1) in bob.found)
         assert len(made[0]._known) > 10, "the junk did arrive"
-    assert slowest < 5.0, "the event loop was never blocked for long"
+    assert slowest / slowdown() < 5.0, "the event loop was never blocked for long"
 
 
 @pytest.mark.realtime

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -13,7 +12,7 @@ from libp2p.peer.id import ID
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, PeerId, Status
 from multiaddr import Multiaddr
 
-from p2pnode.network.libp2p.host.host import ANSWER_S_MAX, open_stream, read_message, write_message
+from p2pnode.network.libp2p.host.host import open_stream, read_message, write_message
 from p2pnode.network.libp2p.services import autonat
 from p2pnode.network.libp2p.services.relay_server import AUTONAT, HOP
 from p2pnode.network.limits import TransportLimits
@@ -21,14 +20,15 @@ from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.identity import PeerId as Peer
 from tests.support.hostile_client import line
 from tests.support.relays import NOWHERE, Relays, ask, circuits, inner
-from tests.support.transports import seed
-from tests.support.waiting import COME_S, until
+from tests.support.transports import PATIENT, seed
+from tests.support.waiting import COME_S, NEVER_S, until
 
 pytestmark = pytest.mark.realtime
 
 
 @pytest.fixture
 async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Relays]:
+    monkeypatch.setattr("p2pnode.network.libp2p.transport.FIRST_RELAY_S_MAX", NEVER_S)
     monkeypatch.setattr(autonat, "RETRY_S_MIN", 0.1)
     monkeypatch.setattr(autonat, "RETRY_S_MAX", 0.5)
     made = Relays()
@@ -47,10 +47,10 @@ async def test_reachable_node_is_public_without_reservation(world: Relays) -> No
 
 
 async def test_unreachable_relay_is_reported(world: Relays) -> None:
+    """The refusal ends the wait for a first relay, and no timeout does."""
     away = "/ip4/127.0.0.1/tcp/1/p2p/" + peer_text(Identity(seed(6)).peer)
-    began = time.monotonic()
-    node = await world.add(1, via=[away])
-    assert time.monotonic() - began < ANSWER_S_MAX
+    async with asyncio.timeout(COME_S):
+        node = await world.add(1, via=[away], limits=PATIENT)
     status: Any = node.transport.nat_status()
     assert status.reachability == "unknown"
     assert "refused" in status.relay_nodes[0].error.lower()

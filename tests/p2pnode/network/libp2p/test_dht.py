@@ -6,7 +6,6 @@ import asyncio
 import random
 import socket
 import threading
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -48,7 +47,8 @@ from p2pnode.protocols.api.events import PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.limits import ADDRESSES_MAX
 from tests.support.errors import raises
-from tests.support.waiting import COME_S, until
+from tests.support.transports import growing_timeouts
+from tests.support.waiting import COME_S, NEVER_S, until
 
 T = TypeVar("T")
 KEY = b"r" * 20
@@ -102,11 +102,22 @@ class Nodes:
 
 
 @pytest.fixture
-async def nodes() -> AsyncIterator[Nodes]:
+async def nodes(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Nodes]:
+    monkeypatch.setattr(dht_client, "LOOKUP_S_MAX", NEVER_S)  # Every lookup must end without it.
     made = Nodes()
     yield made
     for transport in made.all:
         await transport.stop()
+
+
+async def meet_in_time(node: Libp2pTransport) -> tuple[str, ...]:
+    """Look up `KEY` with a short timeout per server, which grows if no server beats it."""
+    timeouts = growing_timeouts(2.0)
+    async with asyncio.timeout(COME_S):
+        while True:
+            with pytest.MonkeyPatch.context() as patch, suppress(OSError):
+                patch.setattr(dht_client, "SERVER_S_MAX", next(timeouts))
+                return await node.meet(KEY)
 
 
 @pytest.mark.realtime
@@ -159,10 +170,9 @@ async def test_restarted_relay_is_used_again(nodes: Nodes) -> None:
     bob = await nodes.start(3, address)
     await alice.meet(KEY)
     await relay.stop()
-    began = time.monotonic()
     with pytest.raises(OSError, match="no relay answers"):
-        await bob.meet(KEY)
-    assert time.monotonic() - began < dht_client.LOOKUP_S_MAX
+        async with asyncio.timeout(COME_S):
+            await bob.meet(KEY)
     await nodes.start(1, relay=True, listen=address.partition("/p2p/")[0])
     assert await bob.meet(KEY) == (), "it has lost its records"
     assert found_by(await alice.meet(KEY)) == {name(3)}
@@ -171,7 +181,6 @@ async def test_restarted_relay_is_used_again(nodes: Nodes) -> None:
 
 @pytest.mark.long
 async def test_one_working_relay_is_enough(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dht_client, "SERVER_S_MAX", 2.0)
     monkeypatch.setattr("p2pnode.network.libp2p.transport.FIRST_RELAY_S_MAX", 1.0)
     relay = await nodes.start(1, relay=True)
     silent = socket.create_server(("127.0.0.1", 0))
@@ -183,10 +192,8 @@ async def test_one_working_relay_is_enough(nodes: Nodes, monkeypatch: pytest.Mon
     )
     alice = await nodes.start(2, *via)
     bob = await nodes.start(3, *via)
-    began = time.monotonic()
-    await asyncio.gather(alice.meet(KEY), bob.meet(KEY))
-    assert found_by(await alice.meet(KEY)) == {name(3)}
-    assert time.monotonic() - began < dht_client.LOOKUP_S_MAX
+    await meet_in_time(bob)
+    assert found_by(await meet_in_time(alice)) == {name(3)}
     silent.close()
 
 
@@ -316,8 +323,13 @@ def junk(dice: random.Random) -> bytes:
 async def test_malicious_server_does_not_break_lookup(
     nodes: Nodes, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if kind not in ("junk", "garbage"):  # The lookup doesn't wait for these two.
-        monkeypatch.setattr(dht_client, "SERVER_S_MAX", 2.0)
+    async def meet(node: Libp2pTransport) -> tuple[str, ...]:
+        if kind in ("junk", "garbage"):  # The lookup doesn't wait for these two.
+            async with asyncio.timeout(COME_S):
+                return await node.meet(KEY)
+        return await meet_in_time(node)
+
+    monkeypatch.setattr(dht_client, "SERVER_S_MAX", NEVER_S)
     dice = random.Random(5)
     attacker = await nodes.start(1)
     relay = await nodes.start(5, relay=True)
@@ -333,7 +345,7 @@ async def test_malicious_server_does_not_break_lookup(
     async def lie(stream: INetStream) -> None:
         await stream.read(1)
         await stream.write(answers[kind])
-        await trio.sleep(30)
+        await trio.sleep_forever()
 
     async def install() -> None:
         inner(attacker)._engine.host.set_stream_handler(KAD, lie)
@@ -341,12 +353,10 @@ async def test_malicious_server_does_not_break_lookup(
     await inner(attacker)._thread.call(install)
     alice = await nodes.start(2, attacker.addresses[0], relay.addresses[0])
     bob = await nodes.start(3, relay.addresses[0])
-    began = time.monotonic()
-    await alice.meet(KEY)
-    assert time.monotonic() - began < dht_client.LOOKUP_S_MAX
+    await meet(alice)
     await bob.meet(KEY)
-    assert name(3) in {address.rpartition("/p2p/")[2] for address in usable(await alice.meet(KEY))}
-    assert len(await alice.meet(KEY)) <= FOUND_MAX
+    assert name(3) in {address.rpartition("/p2p/")[2] for address in usable(await meet(alice))}
+    assert len(await meet(alice)) <= FOUND_MAX
     alice.dial(None, bob.addresses)
     await until(lambda: nodes.ups(2))
 

@@ -87,7 +87,7 @@ class Program:
     def _end(self) -> None:
         self.process.terminate()
         try:
-            self.process.wait(10)
+            self.process.wait(COME_S)
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait()

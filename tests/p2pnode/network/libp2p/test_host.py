@@ -10,7 +10,6 @@ import logging
 import socket
 import subprocess
 import sys
-import time
 from dataclasses import replace
 from typing import Any
 
@@ -36,7 +35,7 @@ from p2pnode.network.libp2p.host.host import (
     silence_libp2p_logging,
 )
 from p2pnode.network.libp2p.host.tcp import SafeTCP
-from p2pnode.protocols.api.events import DialFailed, PeerDown, PeerUp
+from p2pnode.protocols.api.events import DialFailed, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from tests.support.libp2p_hosts import (
     ECHO,
@@ -50,14 +49,16 @@ from tests.support.libp2p_hosts import (
     run,
 )
 from tests.support.socket_leaks import listening_sockets
-from tests.support.timing import also_timed
-from tests.support.transports import Libp2pWorld, seed
+from tests.support.transports import PATIENT, Libp2pWorld, seed
+from tests.support.waiting import COME_S, NEVER_S
 
 
 @pytest.mark.long
 def test_other_libp2p_version_is_rejected() -> None:
     code = "import libp2p; libp2p.__version__ = '0.9.0'; import p2pnode.network.libp2p.host.host"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=COME_S
+    )
     assert done.returncode == 1
     assert "require libp2p 0.8.1, not 0.9.0" in done.stderr
 
@@ -148,28 +149,16 @@ def test_blocked_sender_notices_closed_connection() -> None:
 
 
 @pytest.mark.realtime
-@also_timed
 async def test_stale_address_does_not_delay_later_dials(
-    world: Libp2pWorld, monkeypatch: pytest.MonkeyPatch, timed: bool
+    world: Libp2pWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delattr(Swarm, "dial_peer")  # It has the negative cache and the delay.
-    alice = await world.node(1)
+    alice = await world.node(1, replace(PATIENT, dial_stagger_s=NEVER_S))
     bob = await world.node(2)
     alice.transport.dial(bob.peer, (world.nowhere(),))
     await alice.next(DialFailed)
     alice.transport.dial(bob.peer, (world.nowhere(), *bob.transport.addresses))
     await alice.next(PeerUp)
-    if not timed:
-        return
-    durations = []
-    for number in range(2, 21):
-        alice.transport.hangup(bob.peer, "again")
-        await alice.next(PeerDown, number - 1)
-        began = time.monotonic()
-        alice.transport.dial(bob.peer, bob.transport.addresses)
-        await alice.next(PeerUp, number)
-        durations.append(time.monotonic() - began)
-    assert min(durations) < 0.2, "py-libp2p's dial takes at least 250 ms"
 
 
 @pytest.mark.realtime
@@ -183,7 +172,7 @@ def test_stopped_host_closes_its_listener() -> None:
                         scope.cancel()
                         await trio.lowlevel.checkpoint()
             with pytest.raises(ConnectionRefusedError):
-                socket.create_connection(("127.0.0.1", port), timeout=1).close()
+                socket.create_connection(("127.0.0.1", port), timeout=COME_S).close()
 
     run(test)
 
@@ -321,7 +310,7 @@ asyncio.run(main())
 assert logging.getLogger().handlers == []
 """
     done = subprocess.run(
-        [sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, timeout=60
+        [sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, timeout=COME_S
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 

@@ -15,13 +15,11 @@ from p2pnode.protocols.api.events import DialFailed, PeerUp
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from tests.support.attacked_node import engine, port
 from tests.support.hostile_client import DATA, FIN, Stranger, line, yamux
-from tests.support.transports import Libp2pWorld, Node, growing_timeouts, seed
-from tests.support.waiting import COME_S
+from tests.support.transports import PATIENT, Libp2pWorld, Node, growing_timeouts, seed
 
 pytestmark = pytest.mark.realtime
 
 TAG = "0123456789abcdef"
-PATIENT = TransportLimits(handshake_s_max=COME_S, link_setup_s_max=COME_S, negotiation_s_max=COME_S)
 HELLO = line("/multistream/1.0.0")
 NAMES = link_protocols(TAG)
 
@@ -132,9 +130,7 @@ async def test_dial_fails_on_oversized_negotiation_line(
         await reader.read()
         writer.close()
 
-    node = await world.node(
-        1, TransportLimits(dial_s_max=3600.0, dial_address_s_max=3600.0, handshake_s_max=3600.0)
-    )
+    node = await world.node(1, PATIENT)
     server = await asyncio.start_server(boast, "127.0.0.1", 0)
     async with server:
         where = f"/ip4/127.0.0.1/tcp/{server.sockets[0].getsockname()[1]}"

@@ -27,8 +27,8 @@ from p2pnode.protocols.api.events import DialFailed, Frame, IdentityShared, Peer
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.status.link_failures import LinkFailure
 from tests.support.errors import raises
-from tests.support.transports import Libp2pWorld, Node, seed
-from tests.support.waiting import COME_S
+from tests.support.transports import PATIENT, Libp2pWorld, Node, seed
+from tests.support.waiting import COME_S, wait_for
 
 pytestmark = pytest.mark.realtime
 
@@ -170,6 +170,7 @@ async def test_flood_of_tiny_frames_is_bounded(world: Libp2pWorld) -> None:
     count = 40_000
     for _ in range(count):
         alice.transport.send(bob.peer, b"x", bulk=True)
+    wait_for(lambda: inner(bob)._events._messages, "the first frame")
     time.sleep(1)  # noqa: ASYNC251  (as above)
     held = len(inner(bob)._events._messages)
     assert 0 < held <= TransportLimits().receive_queue_bytes_max // FRAME_COST_BYTES + 2
@@ -226,9 +227,7 @@ async def test_second_process_with_same_identity_is_refused(
 
 
 async def test_first_responding_address_wins(world: Libp2pWorld) -> None:
-    node = await world.node(
-        1, TransportLimits(dial_s_max=3600.0, dial_address_s_max=3600.0, handshake_s_max=3600.0)
-    )
+    node = await world.node(1, PATIENT)
     bob = Libp2pTransport(seed(2), listen=("/ip4/127.0.0.1/tcp/0", "/ip4/127.0.0.2/tcp/0"))
     await bob.start(lambda event: None)
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-import time
 from collections.abc import AsyncIterator, Callable
 
 import pytest
 import trio
 
 from p2pnode.network.libp2p.host.trio_thread import BridgeClosed, Mailbox, TrioThread
-from tests.support.waiting import COME_S
+from tests.support.waiting import COME_S, NEVER_S
 
 pytestmark = pytest.mark.realtime
 
@@ -100,11 +99,10 @@ async def test_stop_ends_pending_calls_and_thread() -> None:
     await thread.start()
     calls = [asyncio.create_task(thread.call(trio.sleep_forever)) for _ in range(3)]
     await asyncio.sleep(0.02)
-    began = time.monotonic()
-    await thread.stop(COME_S)
+    async with asyncio.timeout(COME_S):
+        await thread.stop(NEVER_S)
     results = await asyncio.gather(*calls, return_exceptions=True)
     assert [type(result) for result in results] == [BridgeClosed] * 3
-    assert time.monotonic() - began < COME_S / 2
     assert not alive("short-lived")
     await thread.stop(COME_S)
     with pytest.raises(BridgeClosed):

@@ -19,6 +19,7 @@ from p2pnode.network.libp2p.services.upnp import PortMapping
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 from p2pnode.status.network import UpnpState, UpnpStatus
 from tests.support.attacked_node import resident
+from tests.support.cpu import slowdown
 from tests.support.transports import seed
 from tests.support.upnp_router import FakeRouter
 from tests.support.waiting import COME_S
@@ -141,7 +142,7 @@ def test_endless_response_does_not_exhaust_node_memory(word: bytes) -> None:
         clock = time.pthread_getcpuclockid(mapping._thread.ident or 0)
         before = resident()
         wait(lambda: mapping.status().state is not UpnpState.ASKING, "the end of the talk", COME_S)
-        assert time.clock_gettime(clock) < 0.02
+        assert time.clock_gettime(clock) / slowdown() < 0.02
         assert resident() - before < 8 << 20
         mapping.stop()
 
