@@ -39,6 +39,7 @@ from p2pnode.protocols.wire.messages import Message, Neighbor, Ping, Pong
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from tests.support.core import SCOPE, Bench, bench_with, identity, log_of
 from tests.support.core_tables import check_tables
+from tests.support.cpu import slowdown
 from tests.support.fake_ledgers import signed, small, some_codes, sparse_entry
 
 AUTHORS = 60
@@ -353,8 +354,8 @@ def test_requests_and_claims_cost_little_cpu_time() -> None:
 
 
 def cpu_s(bench: Bench, message: Message) -> float:
-    """CPU time that a frame of peer 2 takes."""
+    """CPU time that a frame of peer 2 takes on the reference core."""
     data = encode(message)
-    began = time.process_time()
+    began = time.thread_time()
     bench.raw(2, data, after=1.0)
-    return time.process_time() - began
+    return (time.thread_time() - began) / slowdown()

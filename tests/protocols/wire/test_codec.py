@@ -28,6 +28,7 @@ from p2pnode.protocols.wire.signatures import check_offer, check_record, sign_of
 from tests import corpus, golden
 from tests.corpus.generated import GENERATED, GENERATED_SEED
 from tests.project.house_rules import ROOT
+from tests.support.cpu import slowdown
 from tests.support.errors import raises_violation
 from tests.support.messages import values
 
@@ -137,9 +138,9 @@ def test_decoding_yields_a_message_or_remote_error_in_bounded_memory(
     messages = sum(not isinstance(outcome(data), RemoteError) for data in frames)
     assert 1000 / every < messages < len(frames) / 2, "both outcomes are common"
     worst, ratio = _heaviest(frames)
-    slowest = max(_seconds(data) for data in frames)
-    if slowest >= 0.5:  # Another process may have had the CPU.
-        slowest = max(min(_seconds(data) for _ in range(3)) for data in frames)
+    slowest = max(_cpu_s(data) for data in frames) / slowdown()
+    if slowest >= 0.5:  # The garbage collector may have run.
+        slowest = max(min(_cpu_s(data) for _ in range(3)) for data in frames) / slowdown()
     record_property("frames", len(frames))
     record_property("worst_share_of_the_allowance", round(ratio, 3))
     record_property("slowest_decode_ms", round(slowest * 1000, 3))
@@ -149,10 +150,10 @@ def test_decoding_yields_a_message_or_remote_error_in_bounded_memory(
     assert slowest < 0.5
 
 
-def _seconds(data: bytes) -> float:
-    started = time.perf_counter()
+def _cpu_s(data: bytes) -> float:
+    started = time.thread_time()
     outcome(data)
-    return time.perf_counter() - started
+    return time.thread_time() - started
 
 
 def _heaviest(frames: Iterable[bytes]) -> tuple[bytes, float]:
