@@ -38,11 +38,10 @@ from tests.support.processes import (
     p2pnode,
     plain_daemon,
 )
-from tests.support.waiting import wait_for
+from tests.support.waiting import COME_S, wait_for
 
 LOOPBACK = ("--listen", "/ip4/127.0.0.1/tcp/0")
 EXPIRED = encode(replace(ONE, addresses=(), expires=1_600_000_000))
-END_S = 60.0  # for a daemon to exit; a clean stop takes at most 5 s on an idle CPU
 
 
 def started(process: subprocess.Popen[str]) -> dict[str, Any]:
@@ -399,7 +398,7 @@ def test_daemon_joins_stops_and_resumes(daemon: dict[str, Any], tmp_path: Path) 
         family = descendants(process.pid)
         stopped = command("stop", "--data-dir", directory, "--json")
         assert json.loads(stopped.stdout)["stopped"] is True
-        assert process.wait(END_S) == 0
+        assert process.wait(COME_S) == 0
         assert not [pid for pid in family if alive(pid)], (
             "the training process ends with the daemon"
         )
@@ -415,7 +414,7 @@ def test_daemon_joins_stops_and_resumes(daemon: dict[str, Any], tmp_path: Path) 
             "a number that nobody has seen",
         )
         process.send_signal(signal.SIGINT)
-        assert process.wait(END_S) == 0
+        assert process.wait(COME_S) == 0
 
 
 @pytest.mark.long
@@ -450,7 +449,7 @@ def test_a_daemon_ends_when_its_stdin_closes(
     assert family, "its training process"
     assert process.stdin is not None
     process.stdin.close()
-    assert process.wait(END_S) == 0
+    assert process.wait(COME_S) == 0
     assert not [pid for pid in family if alive(pid)]
 
 

@@ -32,6 +32,7 @@ from tests.p2pnode.status.test_alerts import status_with
 from tests.support.commands import command
 from tests.support.processes import P2PNODE, ROOT, SOMEBODY, bad_input, environment
 from tests.support.runs import open_store
+from tests.support.waiting import COME_S
 
 pytestmark = pytest.mark.realtime
 
@@ -65,7 +66,7 @@ def answering(directory: Path, answer: Handler) -> Iterator[None]:
     thread = threading.Thread(target=loop.run_until_complete, args=(serve(),))
     thread.start()
     try:
-        assert ready.wait(30)
+        assert ready.wait(COME_S)
         yield
     finally:
         loop.call_soon_threadsafe(over.set)

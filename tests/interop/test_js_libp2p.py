@@ -24,12 +24,11 @@ import pytest
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.status.link_failures import LinkFailure
 from tests.support.processes import plain_daemon
-from tests.support.waiting import wait_for
+from tests.support.waiting import COME_S, wait_for
 
 HERE = Path(__file__).parent
 NODE_MAJOR_MIN = 20  # js-libp2p 3 with polyfill.mjs
 INSTALL_S_MAX = 120.0  # 116 small packages: 5 to 10 s
-MEET_S_MAX = 40.0
 # The only protocols that are advertised to non-members.
 PUBLIC = {"/ipfs/id/1.0.0", "/ipfs/ping/1.0.0"}
 
@@ -40,7 +39,7 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
     if not shutil.which("node") or not shutil.which("npm"):
         pytest.skip("Node.js and npm are not here")
     version = subprocess.run(
-        ["node", "--version"], capture_output=True, text=True, check=True, timeout=30
+        ["node", "--version"], capture_output=True, text=True, check=True, timeout=COME_S
     ).stdout.strip()
     if int(re.findall(r"\d+", version)[0]) < NODE_MAJOR_MIN:
         pytest.skip(f"js-libp2p needs Node.js {NODE_MAJOR_MIN}, this is {version}")
@@ -101,7 +100,7 @@ def met(packages: Path, daemon: dict[str, Any]) -> Iterator[dict[str, Any]]:
         try:
             assert node.stdout is not None
             line = node.stdout.readline()
-            assert line, node.communicate(timeout=MEET_S_MAX)[1]
+            assert line, node.communicate(timeout=COME_S)[1]
             yield json.loads(line)
         finally:
             node.kill()

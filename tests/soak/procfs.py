@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -37,7 +37,7 @@ def usage(pid: int) -> Usage:
 
 @contextlib.contextmanager
 def high_priority() -> Iterator[None]:
-    """Raise this thread's priority, for precisely timed signals and for measurements.
+    """Raise this thread's priority, for precisely timed signals.
 
     This does nothing without the necessary privileges.
     """
@@ -51,16 +51,6 @@ def high_priority() -> Iterator[None]:
         yield
     finally:
         os.sched_setscheduler(0, usual, os.sched_param(0))
-
-
-def starved_s(pids: Iterable[int]) -> float:
-    """Return the total time that the processes' live threads have waited for a CPU."""
-    waited = 0
-    for pid in pids:
-        for thread in (Path("/proc") / str(pid) / "task").glob("*/schedstat"):
-            with contextlib.suppress(OSError):
-                waited += int(thread.read_text().split()[1])
-    return waited / 1e9
 
 
 def is_listening(port: int) -> bool:

@@ -97,7 +97,7 @@ class Swarm:
             pairs = zip(before, (member.status() for member in self.members), strict=True)
             return all(new[key] > old[key] for old, new in pairs for key in ("steps", "merges"))
 
-        wait_for(has_learned, "more steps and merges", timeout_s=60)
+        wait_for(has_learned, "more steps and merges")
 
     def settle(self) -> list[dict[str, Any]]:
         """Pause until all members have one ledger and model, and return their statuses then."""

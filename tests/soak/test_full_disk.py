@@ -23,7 +23,6 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.quality, pytest.mark.timeout(TIMEOUT_S)]
 
 FILLER = "filler"
-NOTICE_S_MAX = 60.0  # Half a second on a quiet machine.
 RETRY_S_MAX = 90.0  # A failed write is retried within 30 s.
 MOUNT = 'mount -t tmpfs -o size=16m,mode=700 tmpfs "$0" && echo ready && exec cat'
 
@@ -75,7 +74,7 @@ def test_daemon_reports_and_recovers_from_full_disk(member: Member) -> None:
     member.wait_for_more("steps")
     for _ in range(TRIALS if IS_LONG_FORM else 1):
         fill(mount)
-        member.until(reports_failure, NOTICE_S_MAX)
+        member.until(reports_failure)
         disk.kept(member.directory)
         (mount / FILLER).unlink()
         check_recovery(member)
@@ -87,7 +86,7 @@ def test_daemon_reports_and_recovers_from_full_disk(member: Member) -> None:
     member.log.write_text("")
     member.start()
     notice = "waiting for free disk space"
-    wait_for(lambda: notice in member.log.read_text(), notice, timeout_s=NOTICE_S_MAX)
+    wait_for(lambda: notice in member.log.read_text(), notice)
     (mount / FILLER).unlink()
     member.wait_ready()
     assert member.status()["peer_id"] == peer_id

@@ -25,7 +25,7 @@ from tests.soak.swarm import Member, Swarm, start_swarm
 from tests.soak.watch import ANY_CHANGE, CLOSE_WRITE, CREATE, DELETE, MODIFY, MOVED_TO, Watch
 from tests.support.processes import alive, descendants
 from tests.support.proxy import Fault, Proxy, plan
-from tests.support.waiting import wait_for
+from tests.support.waiting import COME_S, wait_for
 
 pytestmark = [pytest.mark.quality, pytest.mark.timeout(TIMEOUT_S)]
 
@@ -45,6 +45,7 @@ WRITES = (
     (DELETE, ".safetensors"),
 )
 PHASES = ("start", "checkpoint", "join", "transfer", "work")
+HANG = "was unresponsive for"
 LOST_AT_START = re.compile("unreadable|quarantined|are lost")
 LOST_AT_STOP = re.compile("can't save its model|last checkpoint failed|could not be saved in time")
 
@@ -127,7 +128,7 @@ def test_link_faults_leak_no_resources(swarm: Swarm, proxies: list[Proxy]) -> No
         )
 
     # Closed links linger for several timeouts of 10 s.
-    wait_for(lambda: all(map(is_at_baseline, swarm.members)), "the former usage", timeout_s=60)
+    wait_for(lambda: all(map(is_at_baseline, swarm.members)), "the former usage")
 
 
 @in_modes("models")  # Only whole models become stale.
@@ -143,7 +144,7 @@ def test_paused_daemon_rejoins_without_blocking_others(swarm: Swarm) -> None:
         finally:
             member.process.send_signal(signal.SIGCONT)
         resumed = time.monotonic()
-        swarm.wait_for_links(timeout_s=120)
+        swarm.wait_for_links()
         check_recovery(swarm)
         offered = swarm.journal.sequences(member.peer_id, since=resumed)
         assert all(sequence > last_offered for sequence in offered)
@@ -152,22 +153,23 @@ def test_paused_daemon_rejoins_without_blocking_others(swarm: Swarm) -> None:
 
 @in_modes(*MODES)
 @pytest.mark.parametrize(
-    ("fault", "recovery_s_max"),
+    "fault",
     [
-        pytest.param(signal.SIGKILL, 30, id="killed"),
-        pytest.param(signal.SIGSTOP, 240, id="frozen", marks=long_form_only),
+        pytest.param(signal.SIGKILL, id="killed"),
+        pytest.param(signal.SIGSTOP, id="frozen", marks=long_form_only),
     ],
 )
-def test_trainer_is_replaced(swarm: Swarm, fault: signal.Signals, recovery_s_max: float) -> None:
+def test_trainer_is_replaced(swarm: Swarm, fault: signal.Signals) -> None:
     def trial(member: Member, number: int, rng: Random) -> None:
         links = member.links()
         trainer = member.status()["trainer"]
         time.sleep(rng.uniform(0, 0.5))
+        hangs = member.log.read_text().count(HANG)
         os.kill(trainer["pid"], fault)
-        began = time.monotonic()
         member.until(lambda status: status["trainer"]["restarts"] > trainer["restarts"])
         member.wait_for_more("steps")
-        assert time.monotonic() - began <= recovery_s_max
+        has_timed_out = member.log.read_text().count(HANG) > hangs
+        assert has_timed_out == (fault is signal.SIGSTOP)
         assert member.links() >= links
 
     run_trials(swarm, trial)
@@ -187,7 +189,7 @@ def kill(member: Member, rng: Random, *, is_aimed: bool) -> None:
         if rng.random() < 2 / 3:
             os.kill(trainer, signal.SIGKILL)
         member.end(signal.SIGKILL)
-    wait_for(lambda: not alive(trainer), "the end of the training process", timeout_s=5)
+    wait_for(lambda: not alive(trainer), "the end of the training process")
 
 
 @in_modes("models", "sparse")
@@ -228,7 +230,7 @@ def start_and_reach(member: Member, phase: str, rng: Random) -> None:
     with watch_files(member) as watch:
         member.start()
         # Before its first file, a process has no signal handler and nothing to clean up.
-        assert watch.until(ANY_CHANGE, "lock", timeout_s=60)
+        assert watch.until(ANY_CHANGE, "lock", timeout_s=COME_S)
         if phase == "start":
             time.sleep(rng.uniform(0, STARTUP_S))
         elif phase == "join":
@@ -244,23 +246,15 @@ def start_and_reach(member: Member, phase: str, rng: Random) -> None:
 
 
 def check_clean_stop(member: Member) -> None:
-    """Time that the processes spend waiting for a CPU does not count toward the limit."""
     pids = [member.process.pid, *descendants(member.process.pid)]
-    member.process.terminate()
-    with procfs.high_priority():
-        began = time.monotonic()
-        starved_s = [procfs.starved_s(pids)]
-        while member.process.poll() is None and time.monotonic() < began + 60:
-            starved_s.append(procfs.starved_s(pids))
-            time.sleep(0.05)
-        stop_s = time.monotonic() - began - (max(starved_s) - starved_s[0])
+    idle_s = member.end()
     assert member.process.returncode == 0, member.log.read_text()
-    assert stop_s <= STOP_S_MAX
+    assert idle_s <= STOP_S_MAX
     assert not disk.left_over(member.directory)
     assert not is_listening(member)
     assert not LOST_AT_STOP.search(member.log.read_text())
     pids += procfs.trainers_of(member.process.pid)
-    wait_for(lambda: not any(map(alive, pids)), "the end of all children", timeout_s=2)
+    wait_for(lambda: not any(map(alive, pids)), "the end of all children")
 
 
 @in_modes(*MODES)

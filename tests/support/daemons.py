@@ -15,13 +15,12 @@ from typing import Any
 import pytest
 
 from p2pnode.monitoring.client import ask
-from tests.support.processes import ROOT, environment
+from tests.support.processes import ROOT, descendants, environment, is_busy
 from tests.support.waiting import COME_S, wait_for
 
 TASK = f"{ROOT / 'tests' / 'support' / 'tasks.py'}:make_task"
-# On an idle machine, a clean stop takes at most 5 s.
-START_S = 60.0
-STOP_S = 15.0
+STOP_S = 15.0  # Idle time during a stop: less than the timeouts that a frozen peer would run into.
+POLL_S = 0.05
 
 CODE_FROM_DATA = "code from data"  # logged when the daemon executes code that came from data
 AUDIT = """
@@ -121,15 +120,24 @@ class Daemon:
         end = time.monotonic() + seconds
         while not condition(status := self.status()):
             assert time.monotonic() < end, f"{status}\n{self.log.read_text()}"
-            time.sleep(0.05)
+            time.sleep(POLL_S)
         return status
 
     def end(self, number: int = signal.SIGTERM) -> float:
-        """Signal the daemon, and return the seconds until it exits."""
-        began = time.monotonic()
+        """Signal the daemon, wait for its exit, and return the seconds for which it was idle.
+
+        Using or awaiting the CPU or the disk does not count, so a slow machine adds nothing.
+        """
         self.process.send_signal(number)
-        self.process.wait(START_S)
-        return time.monotonic() - began
+        pids = [self.process.pid, *descendants(self.process.pid)]
+        end = time.monotonic() + COME_S
+        idle_s = 0.0
+        while self.process.poll() is None:
+            assert time.monotonic() < end, self.log.read_text()
+            if not any(map(is_busy, pids)):
+                idle_s += POLL_S
+            time.sleep(POLL_S)
+        return idle_s
 
     def close(self) -> None:
         if self.process.poll() is None:

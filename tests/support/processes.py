@@ -16,6 +16,7 @@ from pathlib import Path
 from p2pnode.cli.render import ExitStatus
 from p2pnode.errors import NotRunning
 from p2pnode.monitoring.client import ask
+from tests.support.waiting import COME_S
 
 ROOT = Path(__file__).resolve().parents[2]
 P2PNODE = (sys.executable, "-m", "p2pnode")
@@ -27,7 +28,6 @@ P2PNODE_PLAIN = (  # The same command, with that training process. It needs `mod
     f"TrainerSupervisor.program = '{PLAIN}'; "
     "from p2pnode.cli.main import main; main()",
 )
-COMMAND_S_MAX = 90.0  # for a whole command on a loaded machine with two cores
 
 
 def environment(**more: str) -> dict[str, str]:
@@ -56,7 +56,7 @@ def p2pnode(*args: str | Path, cwd: Path = ROOT, **env: str) -> subprocess.Compl
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=COMMAND_S_MAX,
+        timeout=2 * COME_S,
     )
 
 
@@ -111,6 +111,15 @@ def plain_daemon(
         "run", "--set", "mode=models", *flags, env=env, told=told, command=P2PNODE_PLAIN
     ) as process:
         yield process
+
+
+def is_busy(pid: int) -> bool:
+    """Return True if a thread of the process runs, or waits for a CPU or for the disk."""
+    with contextlib.suppress(OSError):  # The process or a thread has ended.
+        for path in Path(f"/proc/{pid}/task").glob("*/stat"):
+            if path.read_text().rpartition(")")[2].split()[0] in ("R", "D"):
+                return True
+    return False
 
 
 def alive(pid: int) -> bool:

@@ -42,7 +42,7 @@ from tests.support.processes import (
     running,
     state_of,
 )
-from tests.support.waiting import wait_for
+from tests.support.waiting import COME_S, NEVER_S, wait_for
 
 NODE_KEYS = {
     "name",
@@ -57,9 +57,6 @@ NODE_KEYS = {
     "test_accuracy",
     "alone_accuracy",
 }
-# Timeout for exits. The demo's limits are much lower, but hold only on an idle CPU.
-END_S = 60.0
-START_S_MAX = 60.0  # for daemons and their training processes to start
 REDRAWN = re.compile(rb"\x1b\[\d*A")
 
 
@@ -94,7 +91,7 @@ def played(tmp_path: Path, actor: str) -> Played:
     """Start a demo with fake daemons that never reach the target, and wait until both run."""
 
     @contextmanager
-    def start(stop_s: float = END_S, silent: str = "") -> Iterator[subprocess.Popen[str]]:
+    def start(stop_s: float = COME_S, silent: str = "") -> Iterator[subprocess.Popen[str]]:
         env = {"TMPDIR": str(tmp_path), "ACTOR": actor, "STOP_S": str(stop_s), "SILENT": silent}
         with running(*ENDLESS, env=env, command=WITH_ACTORS) as process:
             wait_for(
@@ -193,8 +190,8 @@ def test_target_requires_equal_state_and_the_accuracy(
 def test_fails_if_target_is_missed(actor: str) -> None:
     """The fake daemons never report an accuracy."""
     flags = ("demo", "--nodes", "2", "--seconds", "1", "--target-accuracy", "1")
-    with running(*flags, env={"ACTOR": actor, "STOP_S": str(END_S)}, command=WITH_ACTORS) as demo:
-        _, stderr = demo.communicate(timeout=2 * END_S)
+    with running(*flags, env={"ACTOR": actor, "STOP_S": str(COME_S)}, command=WITH_ACTORS) as demo:
+        _, stderr = demo.communicate(timeout=2 * COME_S)
     assert demo.returncode == ExitStatus.FAILED
     assert "node1, node2 did not reach 100.0 %" in stderr
 
@@ -218,7 +215,7 @@ def test_signal_stops_nodes_cleanly(played: Played, tmp_path: Path, number: sign
         family = descendants(demo.pid)
         assert len(family) == 4, family
         demo.send_signal(number)
-        stdout, stderr = demo.communicate(timeout=2 * END_S)
+        stdout, stderr = demo.communicate(timeout=2 * COME_S)
     assert demo.returncode == ExitStatus.INTERRUPTED
     assert json.loads(stdout)["error"] == "interrupted"
     assert "had to kill" not in stderr
@@ -231,14 +228,14 @@ def test_ctrl_c_during_startup_stops_nodes(played: Played, tmp_path: Path) -> No
     with played(silent="node1 node2") as demo:
         family = descendants(demo.pid)
         demo.send_signal(signal.SIGINT)
-        assert demo.wait(END_S) == ExitStatus.INTERRUPTED
+        assert demo.wait(COME_S) == ExitStatus.INTERRUPTED
     none_left(family, tmp_path)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("times", [1, 2], ids=["waits, then kills", "a second Ctrl-C kills"])
 def test_hung_daemon_does_not_block_exit(played: Played, tmp_path: Path, times: int) -> None:
-    with played(0.5 if times == 1 else 10 * END_S) as demo:
+    with played(0.5 if times == 1 else NEVER_S) as demo:
         family = descendants(demo.pid)
         os.kill(next(pid for pid, line in family.items() if "node2" in line), signal.SIGSTOP)
         demo.send_signal(signal.SIGINT)
@@ -246,7 +243,7 @@ def test_hung_daemon_does_not_block_exit(played: Played, tmp_path: Path, times: 
         assert any("stopping the nodes" in line for line in iter(demo.stderr.readline, ""))
         if times == 2:
             demo.send_signal(signal.SIGINT)
-        _, stderr = demo.communicate(timeout=END_S)
+        _, stderr = demo.communicate(timeout=COME_S)
     assert demo.returncode == ExitStatus.INTERRUPTED
     assert bool(re.search("had to kill .*node2", stderr)) == (times == 1)
     none_left(family, tmp_path)
@@ -269,7 +266,7 @@ def test_fails_if_a_daemon_dies(played: Played, tmp_path: Path) -> None:
     with played() as demo:
         family = descendants(demo.pid)
         os.kill(next(pid for pid, line in family.items() if "node2" in line), signal.SIGKILL)
-        stdout, _ = demo.communicate(timeout=END_S)
+        stdout, _ = demo.communicate(timeout=COME_S)
     assert demo.returncode == ExitStatus.FAILED
     assert "node2 ended by SIGKILL" in json.loads(stdout)["error"]
     none_left(family, tmp_path)
@@ -292,7 +289,7 @@ def test_live_table_honors_no_color(actor: str) -> None:
     controller, terminal = pty.openpty()
     words = [*WITH_ACTORS, "demo", "--nodes", "2", "--seconds", "60", "--target-accuracy", "1"]
     env = environment(
-        TERM="xterm-256color", COLUMNS="120", NO_COLOR="1", ACTOR=actor, STOP_S=str(END_S)
+        TERM="xterm-256color", COLUMNS="120", NO_COLOR="1", ACTOR=actor, STOP_S=str(COME_S)
     )
     with subprocess.Popen(
         words, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, stdout=terminal, stderr=subprocess.PIPE
@@ -306,7 +303,7 @@ def test_live_table_honors_no_color(actor: str) -> None:
                 enough = True
                 process.send_signal(signal.SIGINT)
         screen = seen.decode()
-        process.communicate(timeout=END_S)
+        process.communicate(timeout=COME_S)
     os.close(controller)
     for column in COLUMNS:
         assert column.split()[0] in screen
@@ -316,7 +313,7 @@ def test_live_table_honors_no_color(actor: str) -> None:
 
 
 def _read_to_the_end(terminal: int) -> Iterator[bytes]:
-    while select.select([terminal], [], [], START_S_MAX)[0]:
+    while select.select([terminal], [], [], COME_S)[0]:
         try:
             data = os.read(terminal, 65536)
         except OSError:  # Linux: the other end is closed

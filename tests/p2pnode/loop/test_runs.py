@@ -224,7 +224,7 @@ def test_member_that_crashed_at_its_first_link_does_not_wait_for_a_finished_run(
         bob.join(run="first", min_members=2)
     ann.swarm.close()
     ann.join(run="second")
-    with bob.join(run="first", min_members=2, timeout_s=30) as swarm:
+    with bob.join(run="first", min_members=2, timeout_s=COME_S) as swarm:
         assert swarm.run.id == first
 
 

@@ -19,11 +19,11 @@ from p2pnode.errors import ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.directory import SOCKET_FILE
-from tests.support.daemons import AUDIT, CODE_FROM_DATA, START_S, STOP_S, Daemon
+from tests.support.daemons import AUDIT, CODE_FROM_DATA, STOP_S, Daemon
 from tests.support.daemons import start_daemon as start_daemon
 from tests.support.errors import raises
 from tests.support.processes import PLAIN, alive, state_of
-from tests.support.waiting import wait_for
+from tests.support.waiting import COME_S, NEVER_S, wait_for
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def test_resumes_model_age_and_sequence_after_clean_stop(
     daemon: Callable[..., Daemon],
 ) -> None:
     """A node whose peer is offline starts anyway, and connects when the peer returns."""
-    first = daemon("a")
+    first = daemon("a", PatientDaemon)
     invitation = first.wait_ready()
     before = first.until(lambda s: s["steps"] >= 10)
     trainer = before["trainer"]["pid"]
@@ -82,6 +82,18 @@ def test_resumes_model_age_and_sequence_after_clean_stop(
     assert other.process.returncode == 0
 
 
+class PatientDaemon(Daemon):
+    """Waits for its last job and its last checkpoint, however long they take."""
+
+    def _command(self) -> list[str]:
+        python, flag, code, *arguments = super()._command()
+        patch = (
+            "from p2pnode.node.jobs import job_queue\n"
+            f"job_queue.SETTLE_S_MIN = job_queue.SAVE_S_MIN = {NEVER_S}\n"
+        )
+        return [python, flag, patch + code, *arguments]
+
+
 @pytest.mark.long
 def test_stop_interrupts_and_saves_long_round(
     daemon: Callable[..., Daemon], tmp_path: Path
@@ -89,15 +101,18 @@ def test_stop_interrupts_and_saves_long_round(
     """The model is 400 steps old by then. A younger model has fewer than 20 steps per cycle."""
     task = tmp_path / "slow.py"
     task.write_text(
-        "import itertools, time\n"
+        "import itertools, pathlib, time\n"
         "steps = itertools.count()\n"
-        "def step(): time.sleep(0.5 * (next(steps) >= 420))\n"
+        "def step():\n"
+        "    if (number := next(steps)) >= 420:\n"
+        "        pathlib.Path(__file__).with_name(f'step-{number}').touch()\n"
+        "        time.sleep(1)\n"
     )
     settings = {"task": f"{task}:step", "checkpoint_every_s": 1000}
-    first = daemon("a", **settings)
+    first = daemon("a", PatientDaemon, **settings)
     first.wait_ready()
     steps = first.until(lambda s: s["steps"] >= 420)["steps"]
-    time.sleep(2.0)
+    wait_for((tmp_path / f"step-{steps}").exists, "a step of the next cycle")
     assert first.status()["steps"] == steps, "the next cycle isn't over"
     assert first.end() < STOP_S
     task.write_text("import time\ndef step(): time.sleep(1)\n")
@@ -183,7 +198,7 @@ def test_control_api_handles_and_validates_requests(
     )
     invitation = node.wait_ready()
     third = daemon("a")
-    assert third.process.wait(START_S) == 1
+    assert third.process.wait(COME_S) == 1
     assert f"in use by process {node.process.pid}" in third.log.read_text()
     address = node.address
     response = ask(node.directory, {"do": "peers"})
@@ -232,4 +247,4 @@ def test_control_api_handles_and_validates_requests(
         "saves": True,
         "within_s": 5.0,
     }
-    assert node.process.wait(STOP_S) == 0
+    assert node.process.wait(COME_S) == 0

@@ -32,7 +32,6 @@ from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.wire.messages import Chunk, Gone
 from p2pnode.storage.directory import SOCKET_FILE
 from p2pnode.storage.lock import Lock
-from tests.support.daemons import STOP_S
 from tests.support.errors import raises
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.nodes import make as make
@@ -71,7 +70,7 @@ def test_blocked_log_reader_does_not_stall_daemon(tmp_path: Path) -> None:
         try:
             wait_for(lambda: state_of(tmp_path / "a") == "running", "a running node")
             daemon.terminate()
-            assert daemon.wait(2 * STOP_S) == 0
+            assert daemon.wait(COME_S) == 0
         finally:
             daemon.kill()
             for end in (unread, stderr):

@@ -27,13 +27,12 @@ from tests.support.nodes_with_ledger import make as make
 from tests.support.nodes_with_ledger import settle, together
 from tests.support.runs import run_directory
 from tests.support.threaded_trainer import ThreadedTrainer
-from tests.support.waiting import until
+from tests.support.waiting import NEVER_S, until
 
 pytestmark = pytest.mark.realtime
 
 Make = Callable[..., Node]
 
-NEVER_S = 86_400.0
 # Without periodic checkpoints, only the code under test saves the sum.
 SPARSE: dict[str, Any] = {"mode": "sparse", "cycle_s": 0.02, "checkpoint_every_s": NEVER_S}
 ALONE = SPARSE | {"shard_count": 1}  # With several shards, a node has only one of the two classes.

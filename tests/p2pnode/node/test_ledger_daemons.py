@@ -24,9 +24,10 @@ from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.storage.runs import read_runs
 from tests.support.commands import command
 from tests.support.core import identity
-from tests.support.daemons import START_S, STOP_S, TASK, Daemon
+from tests.support.daemons import STOP_S, TASK, Daemon
 from tests.support.daemons import start_daemon as start_daemon
 from tests.support.forked_daemons import ForkedDaemon
+from tests.support.waiting import COME_S
 
 KILLS = int(os.environ.get("P2PNODE_KILLS", "2"))
 # Maximum delay from new entries to a kill: a few rounds, and two or three runs.
@@ -56,7 +57,7 @@ def peer_entries(status: dict[str, Any]) -> int:
     )
 
 
-def steps_of(directory: Path, seconds: float = START_S) -> int:
+def steps_of(directory: Path, seconds: float = COME_S) -> int:
     """Return the number of entries that the daemon has computed, once it reports it."""
     end = time.monotonic() + seconds
     while True:

@@ -15,10 +15,11 @@ from safetensors.torch import load_file
 
 from p2pnode.monitoring.client import ask
 from tests.support.commands import command
-from tests.support.daemons import START_S, TASK, Daemon
+from tests.support.daemons import TASK, Daemon
 from tests.support.daemons import start_daemon as start_daemon
 from tests.support.forked_daemons import ForkedDaemon
 from tests.support.gpu import daemon_settings
+from tests.support.waiting import COME_S
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -76,7 +77,7 @@ def wait_for_progress(daemon: Daemon) -> Status:
 
 def export(daemon: Daemon) -> dict[str, torch.Tensor]:
     path = daemon.directory / "exported.safetensors"
-    ask(daemon.directory, {"do": "export", "path": str(path)}, START_S)
+    ask(daemon.directory, {"do": "export", "path": str(path)}, COME_S)
     return {name: value.clone() for name, value in load_file(path).items()}
 
 
@@ -119,5 +120,5 @@ def test_trains_survives_sigkill_and_resumes_on_the_cpu(
 
         saved_steps = steps_of(daemon.status())
         assert saved_steps > 0
-        ask(daemon.directory, {"do": "checkpoint"}, START_S)
+        ask(daemon.directory, {"do": "checkpoint"}, COME_S)
         daemon.end(signal.SIGKILL)

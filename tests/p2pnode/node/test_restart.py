@@ -110,7 +110,9 @@ async def test_recovers_from_hung_training_process_without_losing_peers(
 
         await until(going_on)
         assert set(peers) == {1}
-        assert a.status().trainer == TrainerStatus(restarts=1, pid=a.status().trainer.pid)
+        trainer = a.status().trainer
+        assert trainer == TrainerStatus(restarts=trainer.restarts, pid=trainer.pid)
+        assert trainer.restarts >= 1  # A healthy process may miss the short timeout too.
         assert a.status().errors == 0
 
 

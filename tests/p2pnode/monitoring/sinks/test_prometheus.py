@@ -18,7 +18,7 @@ from p2pnode.monitoring import web
 from p2pnode.monitoring.sinks.prometheus import Prometheus
 from p2pnode.status.measurements import NodeInfo
 from tests.support.cpu import slowdown
-from tests.support.waiting import COME_S
+from tests.support.waiting import COME_S, NEVER_S
 
 pytestmark = pytest.mark.realtime
 
@@ -68,6 +68,7 @@ def test_slow_clients_use_no_thread_and_are_disconnected(
         assert one_too_many.recv(1) == b""
         assert threading.active_count() == threads
         assert [client.recv(1) for client in held] == [b""] * len(held)
+        monkeypatch.setattr(web, "REQUEST_S_MAX", NEVER_S)
         status, text = ask(port)
     assert status == 200
     assert "\np2pnode_steps_total 3.0\n" in text

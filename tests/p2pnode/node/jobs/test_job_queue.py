@@ -134,6 +134,7 @@ async def test_stop_waits_for_first_publication_of_large_model(
 ) -> None:
     """Otherwise, a short run with a large model would be lost entirely."""
     monkeypatch.setattr(job_queue, "SETTLE_S_MIN", 0.1)
+    monkeypatch.setattr(job_queue, "STOP_TIMEOUT_FACTOR", 100.0)
     jobs, _ = await queue_of(SlowToEnd(TrainerSettings("digits"), tmp_path, LARGE_BYTES), tmp_path)
     running = asyncio.create_task(jobs.run())
     jobs.put(TrainModel(2, 0))
@@ -160,6 +161,7 @@ async def test_stop_waits_for_slow_step_in_ledger_mode(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(job_queue, "SETTLE_S_MIN", 0.1)
+    monkeypatch.setattr(job_queue, "STOP_TIMEOUT_FACTOR", 100.0)
     jobs, events = await queue_of(SlowSteps(TrainerSettings("digits"), tmp_path, 8), tmp_path)
     running = asyncio.create_task(jobs.run())
     jobs.put(TakeSteps(0, 1, log=LOG))

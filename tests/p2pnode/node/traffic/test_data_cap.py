@@ -180,6 +180,7 @@ async def test_traffic_stops_at_data_cap_and_resumes_next_day(world: World, tmp_
     assert await fed.get() == BulkAllowed(False)
     await sender.next(PeerDown)
     assert "nearly used up" in sender.all(PeerDown)[0].reason
+    await peer_node.next(PeerDown)
     await asyncio.sleep(0.3)
     assert BULK_SHARE * data_cap <= used_of(daily_cap) <= 1.05 * data_cap
 

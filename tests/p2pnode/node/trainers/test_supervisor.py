@@ -316,7 +316,7 @@ def test_the_child_dies_with_its_parent(tmp_path: Path) -> None:
         (tmp_path / "fifo").read_bytes()
         watch = os.pidfd_open(pid)
         parent.kill()
-        ended, _, _ = select.select([watch], [], [], 60)
+        ended, _, _ = select.select([watch], [], [], COME_S)
         os.close(watch)
         if not ended:
             os.kill(pid, signal.SIGKILL)
@@ -328,7 +328,11 @@ def test_task_file_that_starts_a_node_is_refused(tmp_path: Path) -> None:
     file.write_text(PROGRAM + "asyncio.run(main())\n")
     command = [sys.executable, file, file, tmp_path / "blobs"]
     done = subprocess.run(
-        command, env={**os.environ, "PYTHONPATH": "."}, capture_output=True, text=True, timeout=60
+        command,
+        env={**os.environ, "PYTHONPATH": "."},
+        capture_output=True,
+        text=True,
+        timeout=COME_S,
     )
     assert done.returncode == 1
     assert "put that part under if __name__ == '__main__'" in done.stderr

@@ -71,7 +71,7 @@ def troubled(shard):
             step = next(steps)
             if step == 3 and first_time("crashed"):
                 ctypes.string_at(0)
-            if step == 5 and first_time("slow"):
+            if step == 0 and first_time("slow"):  # Later timeouts are multiples of this step.
                 time.sleep(2)
             if step == 30 and first_time("hung"):
                 while True:
