@@ -11,10 +11,11 @@ import runpy
 import sys
 from pathlib import Path
 
-from benchmarks import ROOT, store
+from benchmarks import ROOT, BenchmarkError
 
 MAIN_GUARD = 'if __name__ == "__main__":'
 USAGE_ERROR = 2
+INTERRUPTED = 130
 
 
 def find_programs() -> dict[str, Path]:
@@ -46,9 +47,15 @@ def main() -> None:
     if name not in programs:
         print(f"unknown benchmark {name!r}\n{usage(programs)}", file=sys.stderr)
         sys.exit(USAGE_ERROR)
-    store.current_origin()  # The checkout may change during a long run.
     module = ".".join(programs[name].relative_to(ROOT).with_suffix("").parts)
-    runpy.run_module(module, run_name="__main__", alter_sys=True)
+    try:
+        runpy.run_module(module, run_name="__main__", alter_sys=True)
+    except BenchmarkError as error:
+        sys.exit(f"error: {error}")
+    except ModuleNotFoundError as error:
+        sys.exit(f"error: {error}\n  hint: follow the setup in benchmarks/README.md")
+    except KeyboardInterrupt:
+        sys.exit(INTERRUPTED)
 
 
 if __name__ == "__main__":

@@ -7,11 +7,16 @@ from __future__ import annotations
 
 import argparse
 import sys
-import time
 from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from statistics import fmean
 
 import p2pnode
-from benchmarks import RESULTS, store
+from benchmarks.common.jobs import Measurement
+from benchmarks.common.records import Record, Runs, format_mean, markdown
+from p2pnode.figures import COLORS, figure_axes
+from p2pnode.simulations.experiment.plot import mean_curve
 
 # An arm, another that ends close to it, and a third that ends worse.
 PAPERS = {
@@ -20,40 +25,75 @@ PAPERS = {
     "modest": ("80 % gone", "MoDeST", "alone"),
     "just_one_byte": ("one byte", "float32", "one node"),
 }
-SHORTFALL_MAX = 0.04
-LEAD_MIN = 0.01
+SHORTFALL_MAX = 4.0  # Points.
+LEAD_MIN = 1.0
 
 
-def claim_holds(paper: str, means: Mapping[str, float]) -> bool:
+def measure(paper: str, seed: int) -> Record:
+    """Return each arm's curve: the steps per node, and the nodes' mean accuracy in percent."""
+    result = p2pnode.simulate(scenario=paper, seed=seed, progress=False)
+    if not result.ok:
+        raise RuntimeError(result.failures[0])
+    return {
+        arm: {
+            "steps": [round(each, 1) for each in mean_curve(runs, "steps")],
+            "accuracy": [round(100 * each, 2) for each in mean_curve(runs, "accuracy_mean")],
+        }
+        for arm, runs in result.runs.items()
+    }
+
+
+MEASUREMENTS = [
+    Measurement(name=f"claims/{paper}", run=partial(measure, paper), minutes=1.5)
+    for paper in PAPERS
+]
+
+
+def claim_holds(paper: str, runs: Runs) -> bool:
     """Return True if the mean accuracies of a paper's arms compare as `PAPERS` expects."""
-    ours, close, worse = (means[arm] for arm in PAPERS[paper])
+    ours, close, worse = (fmean(_final_accuracies(runs, arm)) for arm in PAPERS[paper])
     return ours > close - SHORTFALL_MAX and ours > worse + LEAD_MIN
 
 
+def table(results: Mapping[str, Runs]) -> str:
+    """Return the final accuracy of each arm."""
+    rows = []
+    for paper, runs in results.items():
+        verdict = "holds" if claim_holds(paper, runs) else "**does not hold**"
+        for arm in runs[0]:
+            accuracy = format_mean(_final_accuracies(runs, arm))
+            rows.append([f"`{paper}`", arm, accuracy, verdict if arm == PAPERS[paper][0] else ""])
+    return markdown(["scenario", "arm", "accuracy, %", "the paper's claim"], rows)
+
+
+def draw(paper: str, runs: Runs, path: Path) -> None:
+    """Draw a line for each arm and seed."""
+    with figure_axes(path, paper, "local steps per node") as axes:
+        for color, arm in zip(COLORS, runs[0], strict=False):
+            for run in runs:
+                label = arm if run is runs[0] else None
+                axes.plot(run[arm]["steps"], run[arm]["accuracy"], color=color, label=label)
+        axes.set_ylabel("mean accuracy of the nodes, % (a line per seed)")
+        axes.grid(alpha=0.25)
+        axes.legend(frameon=False)
+
+
+def _final_accuracies(runs: Runs, arm: str) -> list[float]:
+    return [run[arm]["accuracy"][-1] for run in runs]
+
+
 def main() -> None:
-    """Run the chosen papers in this process, and print their results with the CPU time."""
+    """Run the chosen papers in this process, and print their results."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--papers", nargs="+", choices=PAPERS, default=PAPERS)
-    parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--save", action="store_true", help="store the results and the figures")
+    parser.add_argument("--seeds", type=int, default=3, help="their number")
     options = parser.parse_args()
-    origin = store.current_origin()  # Before the figures change.
     failed = []
     for paper in options.papers:
-        began = time.process_time()
-        result = p2pnode.simulate(scenario=paper, seeds=options.seeds)
-        cpu_s = round((time.process_time() - began) / options.seeds)
-        print(f"{paper}: {cpu_s} CPU seconds per seed\n{result}", flush=True)
-        if not claim_holds(paper, {row["arm"]: row["mean"] for row in result.summary}):
+        runs = [measure(paper, seed) for seed in range(1, options.seeds + 1)]
+        print(table({paper: runs}), flush=True)
+        if not claim_holds(paper, runs):
             failed.append(paper)
-        if not options.save:
-            continue
-        result.plot(RESULTS / f"{paper}.png")
-        for arm, runs in result.runs.items():
-            for run in runs:
-                record = {"paper": paper, "arm": arm, "seed": run.scenario.seed}
-                record |= run.series[-1].document() | {"paper_cpu_s": cpu_s, "ok": run.ok}
-                store.add(RESULTS / "claims.jsonl", record, case=["paper", "arm"], origin=origin)
     if failed:
         sys.exit(f"claims that do not hold: {', '.join(failed)}")
 

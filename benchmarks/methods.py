@@ -1,6 +1,6 @@
-"""Accuracy against traffic, for p2pnode and the standard synchronous methods.
+"""Tunes p2pnode and the standard synchronous methods for the figure of accuracy against traffic.
 
-    python -m benchmarks methods [--save]    the figure in results/methods.png
+    python -m benchmarks methods             prints the values for `TUNED`
     python -m benchmarks methods --cost      CPU time over that of local steps, with 100 nodes
 
 Eight simulated nodes train an MLP on skewed shards of Fashion-MNIST, with a cosine schedule. For
@@ -10,29 +10,29 @@ each method and number of rounds, another seed chooses the learning rate and the
 from __future__ import annotations
 
 import argparse
-import json
 import math
 import time
 from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import cache
+from pathlib import Path
 from statistics import fmean
 
 from torch.optim import SGD
 
 import p2pnode
-from benchmarks import RESULTS, store
+from benchmarks.common.jobs import Measurement
+from benchmarks.common.records import Record, Runs, cell, markdown, standard_error
 from p2pnode.figures import COLORS, figure_axes
 from p2pnode.simulations.result import Point
 from p2pnode.simulations.scenarios.groups import METHODS
 from p2pnode.tasks.images import plain_fashion_mnist
 
-FILE = RESULTS / "methods.jsonl"
 NODES = 8
 STEPS = 400
 ROUNDS = (10, 50, STEPS)
 TUNING_SEED = 0
-SEEDS = (1, 2, 3)
 FIRST_RATE = 0.1
 VARIANTS = {
     "p2pnode": [""],
@@ -43,6 +43,31 @@ VARIANTS = {
     "SGP": ["sgp"],
     "CHOCO-SGD": ["choco", "choco(gamma=0.9)"],
     "CHOCO-SGD, top 1 %": ["choco(top=0.01, gamma=0.05)", "choco(top=0.01, gamma=0.2)"],
+}
+# The variant and the learning rate, by method and number of rounds.
+TUNED = {
+    ("p2pnode", 0): ("", 0.1),
+    ("FedAvg", 10): ("fedavg(momentum=0.6)", 0.2),
+    ("FedAvg", 50): ("fedavg", 0.4),
+    ("FedAvg", 400): ("fedavg", 0.8),
+    ("DiLoCo", 10): ("diloco(lr=1, momentum=0.6)", 0.1),
+    ("DiLoCo", 50): ("diloco(lr=1, momentum=0.6)", 0.2),
+    ("DiLoCo", 400): ("diloco(lr=1, momentum=0.6)", 0.1),
+    ("D-PSGD", 10): ("dpsgd", 0.2),
+    ("D-PSGD", 50): ("dpsgd", 0.4),
+    ("D-PSGD", 400): ("dpsgd", 0.4),
+    ("Epidemic Learning", 10): ("epidemic", 0.2),
+    ("Epidemic Learning", 50): ("epidemic", 0.2),
+    ("Epidemic Learning", 400): ("epidemic", 0.8),
+    ("SGP", 10): ("sgp", 0.2),
+    ("SGP", 50): ("sgp", 0.2),
+    ("SGP", 400): ("sgp", 0.4),
+    ("CHOCO-SGD", 10): ("choco(gamma=0.9)", 0.2),
+    ("CHOCO-SGD", 50): ("choco(gamma=0.9)", 0.2),
+    ("CHOCO-SGD", 400): ("choco(gamma=0.9)", 0.4),
+    ("CHOCO-SGD, top 1 %", 10): ("choco(top=0.01, gamma=0.2)", 0.2),
+    ("CHOCO-SGD, top 1 %", 50): ("choco(top=0.01, gamma=0.05)", 0.2),
+    ("CHOCO-SGD, top 1 %", 400): ("choco(top=0.01, gamma=0.05)", 0.4),
 }
 
 
@@ -65,6 +90,7 @@ def train(variant: str, rate: float, *, rounds: int, seed: int) -> Point:
         alpha=0.3,
         steps=STEPS,
         seed=seed,
+        progress=False,
         test_samples=2000 if seed == TUNING_SEED else 10_000,
         **(keys if variant else {}),
     )
@@ -84,20 +110,48 @@ def tune(variant: str, rounds: int) -> tuple[float, str, float]:
     return accuracy(rate), variant, rate
 
 
-def draw() -> None:
-    """Draw the stored results."""
-    methods = defaultdict(lambda: defaultdict(dict))
-    for run in store.read(FILE):
-        methods[run["method"]][run["rounds"]][run["seed"]] = run
+def measure(seed: int) -> Record:
+    """Return each method's points: the rounds, the nodes' mean accuracy and the traffic."""
+    points = defaultdict(list)
+    for (method, rounds), (variant, rate) in TUNED.items():
+        end = train(variant, rate, rounds=rounds, seed=seed)
+        point = {
+            "rounds": rounds,
+            "accuracy": round(100 * end.accuracy_mean, 2),
+            "sent_mb": round(end.bytes / NODES / 1e6, 3),
+        }
+        points[method].append(point)
+    return dict(points)
+
+
+MEASUREMENTS = [Measurement(name="methods/all", run=measure, minutes=2.5)]
+
+
+def table(results: Mapping[str, Runs]) -> str:
+    """Return the points of the figure."""
+    rows = [
+        [method, str(runs[0]["rounds"] or ""), cell(runs, "accuracy"), cell(runs, "sent_mb", 2)]
+        for method in VARIANTS
+        for runs in _points(results, method)
+    ]
+    return markdown(["method", "rounds", "accuracy, %", "MB sent by each node"], rows)
+
+
+def _points(results: Mapping[str, Runs], method: str) -> list[Runs]:
+    return list(zip(*(run[method] for run in results["all"]), strict=True))
+
+
+def draw(results: Mapping[str, Runs], path: Path) -> None:
+    """Draw accuracy against traffic."""
     title = f"{NODES} nodes, {STEPS} steps each; lines join {', '.join(map(str, ROUNDS))} rounds"
-    with figure_axes(FILE.with_suffix(".png"), title, "MB sent by each node") as axes:
-        for color, (method, by_rounds) in zip(COLORS, methods.items(), strict=False):
-            cases = [runs.values() for runs in by_rounds.values()]
+    with figure_axes(path, title, "MB sent by each node") as axes:
+        for color, method in zip(COLORS, VARIANTS, strict=True):
+            cases = _points(results, method)
             scores = [[run["accuracy"] for run in runs] for runs in cases]
             axes.errorbar(
                 [fmean(run["sent_mb"] for run in runs) for runs in cases],
                 list(map(fmean, scores)),
-                list(map(store.standard_error, scores)),
+                list(map(standard_error, scores)),
                 fmt="*" if method == "p2pnode" else ".-",
                 markersize=16 if method == "p2pnode" else 8,
                 color=color,
@@ -128,7 +182,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks methods", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=VARIANTS, default=list(VARIANTS))
     parser.add_argument("--cost", action="store_true")
-    parser.add_argument("--save", action="store_true", help="store the runs, and draw the figure")
     options = parser.parse_args()
     if options.cost:
         print_costs()
@@ -136,16 +189,7 @@ def main() -> None:
     for method in options.only:
         for rounds in [0] if method == "p2pnode" else ROUNDS:
             _, variant, rate = max(tune(each, rounds) for each in VARIANTS[method])
-            for seed in SEEDS:
-                end = train(variant, rate, rounds=rounds, seed=seed)
-                case = {"method": method, "rounds": rounds}
-                record = case | {"seed": seed, "variant": variant, "rate": rate}
-                record |= {"accuracy": 100 * end.accuracy_mean, "sent_mb": end.bytes / NODES / 1e6}
-                print(json.dumps(record), flush=True)
-                if options.save:
-                    store.add(FILE, record, case=list(case))
-    if options.save:
-        draw()
+            print(f"{(method, rounds)}: {(variant, rate)},", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,37 +1,35 @@
 """Does a slow link or a data cap cost an open-ended run its model?
 
-    python -m benchmarks open_ended [CASE...] [--seeds 11] [--save]
-
 Daemons train at a constant rate in the faithful simulator, most of them in a ring. Member 0 has the
 slow link, in both directions, or the cap. A score is a member's mean over the last quarter of the
-run. The exit status is 1 if the cap is exceeded.
+run. A run fails if it exceeds the cap.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
-import sys
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import product
 from statistics import fmean
 from typing import Any
 
 import torch
+from torch.nn.functional import cross_entropy
 
-from benchmarks import RESULTS, store
 from benchmarks.common import data
-from benchmarks.long_runs.workloads import Text
-from benchmarks.quick.recipes import Recipe
-from benchmarks.quick.workloads import MLP, SKEW_ALPHA, Sites, image_sites
-from p2pnode import Shard
+from benchmarks.common.jobs import Measurement
+from benchmarks.common.records import Record, Runs, cell, markdown
+from benchmarks.workloads import models, sites
+from benchmarks.workloads.recipe import accuracy
+from p2pnode import Shard, Task
 from p2pnode.protocols.api.events import BandwidthAllowed
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation
 
 STEP_S = 0.05
 START_S = 0.1
+VALIDATION_SAMPLES = 64
+TEXT_SAMPLES = 100_000  # Of each member.
 SCORED_FRACTIONS = (0.76, 0.82, 0.88, 0.94, 1.0)
 
 
@@ -48,21 +46,28 @@ class Case:
     slow_from_s: float = 3.0
     cap_bytes_per_s: float = 0.0
 
-    def recipe(self, seed: int) -> Recipe:
-        if not self.is_text:
-            shards = (Shard(index, self.members, seed, SKEW_ALPHA) for index in range(self.members))
-            images = image_sites(list(map(data.fashion_mnist().part, shards)))
-            return replace(MLP, source=lambda: images, final_factor=None)
-        text = Text(members=self.members, steps=1, seed=seed)
-        pages = Sites(list(map(text.samples, text.shards)), text.samples(text.test[::4]))
-        return replace(
-            MLP,
-            model=text.model,
-            source=lambda: pages,
-            optimizer=partial(torch.optim.AdamW, fused=True),
-            rate=0.002,
-            batch_size=32,
-            final_factor=None,
+    def task(self, shard: Shard) -> Task:
+        """Return one member's task."""
+        torch.manual_seed(shard.seed)
+        if self.is_text:
+            text = sites.characters(shard.seed, sizes=[TEXT_SAMPLES] * shard.count)
+            inputs, targets = text.training[shard.index]
+            model = models.character_model(width=150)
+            optimizer = partial(torch.optim.AdamW, lr=0.002, fused=True)
+        else:
+            images, labels = data.fashion_mnist().training
+            rows = torch.from_numpy(replace(shard, alpha=sites.SKEW_ALPHA).split(labels.numpy()))
+            inputs, targets = images[rows], labels[rows]
+            model = models.mlp(side=28)
+            optimizer = partial(torch.optim.SGD, lr=0.01, momentum=0.9, fused=True)
+        validation = torch.randint(len(targets), (VALIDATION_SAMPLES,))
+        return Task(
+            model=model,
+            train_data=(inputs, targets),
+            test_data=(inputs[validation], targets[validation]),
+            loss=cross_entropy,
+            optimizer=optimizer,
+            batch_size=32 if self.is_text else 16,
         )
 
 
@@ -101,11 +106,15 @@ class Downlink:
         simulation.world.at(self._free_at, partial(self._deliver, end, frame))
 
 
-def measure(case: Case, seed: int) -> store.Record:
+def measure(case: Case, seed: int) -> Record:
     """Return the scores of member 0 and of a distant member, and their traffic."""
-    recipe = case.recipe(seed)
+    model = case.task(Shard(0, case.members, seed)).model
+    if case.is_text:
+        inputs, targets = sites.characters(seed, sizes=[]).test
+    else:
+        inputs, targets = data.fashion_mnist().held_out
     scenario = Scenario(
-        task=partial(recipe.task, steps=10**9),
+        task=case.task,
         nodes=case.members,
         seed=seed,
         step_s=STEP_S,
@@ -127,8 +136,8 @@ def measure(case: Case, seed: int) -> store.Record:
         network.bandwidth_fractions[0] = 1 / case.slowness
 
     def score(index: int) -> float:
-        result = recipe.score(simulation.nodes[index].model())
-        return result.loss if case.is_text else 100 * result.accuracy
+        model.load_state_dict(simulation.nodes[index].model())
+        return accuracy(model(inputs), targets)
 
     first, distant = [], []
     for fraction in SCORED_FRACTIONS:
@@ -136,6 +145,8 @@ def measure(case: Case, seed: int) -> store.Record:
         first.append(score(0))
         distant.append(score(case.members // 2))
     first_bytes = max(downlink.received_bytes, network.bytes_by_sender[0])
+    if 0 < case.cap_bytes_per_s < first_bytes / case.seconds:
+        raise RuntimeError(f"member 0 has exceeded its cap, with {first_bytes} bytes")
     return {
         "distant": fmean(distant),
         "first": fmean(first),
@@ -144,27 +155,16 @@ def measure(case: Case, seed: int) -> store.Record:
     }
 
 
-def main() -> int:
-    """Run the command line, and return its exit status."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks open_ended", description=__doc__)
-    parser.add_argument("cases", nargs="*", default=list(CASES))
-    parser.add_argument("--seeds", type=int, nargs="+", default=[11, 12, 13])
-    parser.add_argument("--save", action="store_true", help="add the runs to the stored results")
-    arguments = parser.parse_args()
-    if not set(arguments.cases) <= CASES.keys():
-        parser.error(f"unknown case; expected one of: {', '.join(CASES)}")
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
-    has_exceeded = False
-    for name, seed in product(arguments.cases, arguments.seeds):
-        figures = {key: round(value, 3) for key, value in measure(CASES[name], seed).items()}
-        has_exceeded |= 0 < CASES[name].cap_bytes_per_s < figures["first_bytes_per_s"]
-        record = {"name": name, "seed": seed} | figures
-        print(json.dumps(record), flush=True)
-        if arguments.save:
-            store.add(RESULTS / "open_ended.jsonl", record, case=["name"])
-    return int(has_exceeded)
+MEASUREMENTS = [
+    Measurement(name=f"open_ended/{name}", run=partial(measure, case), seeds=[13], minutes=1)
+    for name, case in CASES.items()
+]
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def table(results: Mapping[str, Runs]) -> str:
+    """Return the accuracy of two members, and the traffic."""
+    rows = [
+        [f"`{name}`", *(cell(runs, figure) for figure in ("first", "distant", "sent_mb"))]
+        for name, runs in results.items()
+    ]
+    return markdown(["case", "first member, %", "distant member, %", "MB sent by each"], rows)

@@ -1,6 +1,6 @@
 """Measures whether a second machine saves time, in seconds, over a link with a long round trip.
 
-    python -m benchmarks seconds --save
+    python -m benchmarks seconds
 
 Two real members train a small transformer on Tiny Shakespeare at full speed, in a planned run with
 default settings. Each shares one core with its node, and a proxy delays their connection. For
@@ -21,7 +21,7 @@ import os
 import socket
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
@@ -29,12 +29,14 @@ from statistics import fmean
 
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
 from torch.optim.lr_scheduler import OneCycleLR
 
-from benchmarks import RESULTS, ROOT, size, store
+from benchmarks import ROOT, size
 from benchmarks.common import data
-from benchmarks.common.meeting import create_swarm
-from benchmarks.quick.recipes import mean_cross_entropy
+from benchmarks.common.jobs import Measurement
+from benchmarks.common.processes import create_swarm
+from benchmarks.common.records import Runs, cell, format_mean, markdown
 from benchmarks.size import MB, MEMBERS, Figures
 from p2pnode import join
 
@@ -46,6 +48,8 @@ RATE = 3e-3  # Not tuned.
 TRAINING_ROWS = 1_000_000
 HELD_OUT_STRIDE = 100
 ALONE_FACTORS = (1.0, 1.5)  # Of the steps. These runs take one core each, as the members do.
+STEPS = 6000
+ROUND_TRIP_MS = 100
 HOST = "127.0.0.1"
 READ_BYTES = 1 << 16
 
@@ -111,7 +115,7 @@ class Training:
         return float(self._loss(self._held_out))
 
     def _loss(self, rows: Tensor) -> Tensor:
-        return mean_cross_entropy(self.model(rows[:, :-1]), rows[:, 1:])
+        return cross_entropy(self.model(rows[:, :-1]).flatten(0, 1), rows[:, 1:].flatten())
 
 
 def run_member(args: argparse.Namespace, name: str, directory: Path) -> None:
@@ -215,7 +219,7 @@ def speed_up(alone: Sequence[Figures], pair: Sequence[Figures], unit: str) -> fl
     return needed / max(member[unit] for member in pair)
 
 
-def measure(*, seed: int, steps: int, round_trip_ms: int) -> Figures:
+def measure(seed: int, *, steps: int = STEPS, round_trip_ms: int = ROUND_TRIP_MS) -> Figures:
     """Train alone and as a pair, and return the figures of one seed."""
     options = [f"--seeds={seed}", f"--steps={steps}"]
     proxy = DelayingProxy(delay_s=round_trip_ms / 1000 / 2)
@@ -231,14 +235,27 @@ def measure(*, seed: int, steps: int, round_trip_ms: int) -> Figures:
     }
 
 
+MEASUREMENTS = [Measurement(name="seconds/pair", run=measure, minutes=5.5, is_timed=True)]
+
+
+def table(results: Mapping[str, Runs]) -> str:
+    """Return the speed-ups, and the times of the slower member."""
+    runs = results["pair"]
+    row = [cell(runs, f"speed-up in {unit}", digits=2) for unit in ("steps", "seconds")]
+    for figure in ("seconds", "join and close: s"):
+        seconds = (max(member[figure] for member in run["pair"]) for run in runs)
+        row.append(format_mean(seconds, digits=0))
+    header = ["speed-up in steps", "in seconds", "total, s", "of which `join` and `close`"]
+    return markdown(header, [row])
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
-    parser.add_argument("--steps", type=int, default=6000, help="of each member")
-    parser.add_argument("--round-trip-ms", type=int, default=100)
-    parser.add_argument("--save", action="store_true", help="add it to the stored results")
+    parser.add_argument("--steps", type=int, default=STEPS, help="of each member")
+    parser.add_argument("--round-trip-ms", type=int, default=ROUND_TRIP_MS)
     parser.add_argument("--member", nargs=2, help=argparse.SUPPRESS)
     parser.add_argument("--ports", type=int, nargs=2, action="append", help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -246,17 +263,12 @@ def main() -> None:
         run_member(args, args.member[0], Path(args.member[1]))
         return
 
-    case = {"steps": args.steps, "round_trip_ms": args.round_trip_ms}
     results = []
     for seed in args.seeds:
-        result = measure(seed=seed, **case)
+        result = measure(seed, steps=args.steps, round_trip_ms=args.round_trip_ms)
         results.append(result)
         print(json.dumps(result), flush=True)
-        if args.save:
-            store.add(RESULTS / "seconds.jsonl", case | result, case=list(case))
-    for key in ("speed-up in steps", "speed-up in seconds"):
-        values = [result[key] for result in results]
-        print(f"{key}: {fmean(values):.2f} ± {store.standard_error(values):.2f}")
+    print(table({"pair": results}))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Measures the memory, prediction latency and idle CPU time of examples/devices/sensor.py.
 
-    python -m benchmarks sensor --minutes 60 --save
+    python -m benchmarks sensor --minutes 60
 
 Two sensors run the example's loop together. The second is measured, over all of its processes, and
 has a memory limit if the machine allows one. The limit does not count the pages of libraries that
@@ -27,12 +27,12 @@ from typing import Any
 import numpy as np
 import psutil
 
-from benchmarks import ROOT, store
+from benchmarks import ROOT
+from benchmarks.common.records import Record
 from p2pnode import BackgroundNode, Config
 from p2pnode.status.node import TrainerState
 
 EXAMPLE = ROOT / "examples" / "devices" / "sensor.py"
-RESULTS = ROOT / "benchmarks" / "results" / "sensor.jsonl"
 TASK = f"{EXAMPLE}:make_task(capacity=200)"
 LIMIT_BYTES = 450_000_000
 TICKS_PER_S_MAX = 100
@@ -137,7 +137,7 @@ def measure_idle_share(node: BackgroundNode, sensor: Sensor, seconds: float) -> 
     return float("nan")
 
 
-def measure(directory: Path, invitation: str, seconds: float) -> store.Record:
+def measure(directory: Path, invitation: str, seconds: float) -> Record:
     with make_node(directory, invitation) as node:
         node.weights()
         sensor = Sensor(node, seconds)
@@ -161,7 +161,6 @@ def measure(directory: Path, invitation: str, seconds: float) -> store.Record:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=2.0)
-    parser.add_argument("--save", action="store_true")
     given = parser.parse_args()
     seconds = 60 * given.minutes
     with (
@@ -178,8 +177,6 @@ def main() -> None:
         peer.call(lambda node: node.pause(True))
         record = {"minutes": given.minutes, "is_limited": group is not None, **result.result()}
     print(json.dumps(record))
-    if given.save:
-        store.add(RESULTS, record, case=["minutes"])
 
 
 if __name__ == "__main__":

@@ -32,7 +32,6 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -482,7 +481,6 @@ def parse_arguments() -> argparse.Namespace:
         "--profile", action="store_true", help="profile the creator's calls of step()"
     )
     parser.add_argument("--json", action="store_true", help="print one JSON document")
-    parser.add_argument("--save", action="store_true", help="add it to the stored results")
     parser.add_argument("--member", nargs=2, help=argparse.SUPPRESS)
     return parser.parse_args()
 
@@ -492,11 +490,7 @@ def main() -> int:
     if args.member:
         run_member(args, args.member[0], Path(args.member[1]))
         return 0
-    # Members run this file with only `--source` on their path, which may lack these names.
-    from benchmarks import RESULTS, store
-
     source = args.source.resolve()
-    origin = replace(store.current_origin(), commit=store.commit_of(source))
     case = {
         "model": args.model,
         "steps": args.steps,
@@ -514,12 +508,10 @@ def main() -> int:
             statistics.strip_dirs().sort_stats("cumulative").print_stats(PROFILE_LINES)
     load_average = round(os.getloadavg()[0], 1)
     result = case | {"load_average": load_average, "failure": failure, "members": members}
-    if args.save:
-        store.add(RESULTS / "size.jsonl", result, case=list(case), origin=origin)
     if args.json:
-        print(json.dumps(result | asdict(origin)))
+        print(json.dumps(result))
     else:
-        print(f"{args.model} at commit {origin.commit}")
+        print(f"{args.model} in {source}")
         print_figures(members)
     if failure is not None:
         print(f"stopped early: {failure}", file=sys.stderr)

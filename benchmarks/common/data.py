@@ -1,4 +1,4 @@
-"""The data sets of the workloads, and their division among members.
+"""The data sets of the benchmarks.
 
 Files are read from the directory in `P2PNODE_DATA`, and downloaded if they are missing. No member
 ever sees the held-out data, not even for validation.
@@ -6,78 +6,49 @@ ever sees the held-out data, not even for validation.
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.nn.functional import avg_pool2d
 
+from benchmarks import BenchmarkError
 from p2pnode import Shard
+from p2pnode.tasks.digits import digits
 from p2pnode.tasks.downloads import fetch_file
-from p2pnode.tasks.images import fashion_mnist_images
+from p2pnode.tasks.images import fashion_mnist_images, mnist_images
 
 CLASSES = 10
 CHARACTERS = 64
-CONTEXT = 32  # Characters per sample.
-PASSAGE = 1000  # The text is dealt to the members in passages of this many characters.
-HELD_OUT_STRIDE = 3 * CONTEXT  # A third of the held-out text is evaluated.
 SHAKESPEARE_URL = (
     "https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt"
 )
 SHAKESPEARE_SHA256 = "86c4e6aa9db7c042ec79f339dcb96d42b0075e16b8fc2e86bf0ca57e2dc565ed"
-HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
 
 Pairs = tuple[Tensor, Tensor]  # Inputs and targets.
 
 
-class Source(Protocol):
-    """A data set."""
-
-    @property
-    def held_out(self) -> Pairs:
-        """The samples on which results are measured."""
-
-    def part(self, shard: Shard) -> Pairs:
-        """Return one member's training samples."""
-
-
-@dataclass(frozen=True, slots=True)
-class Text:
-    """A `Source` of characters, whose targets are the next characters.
-
-    Samples overlap, so they are kept as uint8. There are no labels, and `Shard.alpha` has no
-    effect.
-    """
-
-    training: Tensor
-    held_out: Pairs
-
-    def part(self, shard: Shard) -> Pairs:
-        windows = self.training.unfold(0, CONTEXT + 1, 1)
-        owners = torch.arange(len(windows)) // PASSAGE % shard.count
-        own = windows[owners == shard.index]
-        return own[:, :-1], own[:, 1:]
-
-
 @dataclass(frozen=True, slots=True)
 class Images:
-    """A `Source` of labeled images."""
+    """Labeled images of shape (1, side, side)."""
 
     training: Pairs
     held_out: Pairs
 
-    def part(self, shard: Shard) -> Pairs:
-        images, labels = self.training
-        if shard.count == 1:
-            return images, labels
-        indices = torch.from_numpy(shard.split(labels.numpy()))
-        return images[indices], labels[indices]
+
+def provided(name: str) -> Path:
+    """Return the path of data that can't be downloaded. Raises `BenchmarkError`."""
+    directory = os.environ.get("P2PNODE_DATA")
+    if directory is None or not Path(directory, name).exists():
+        raise BenchmarkError(
+            f"$P2PNODE_DATA/{name} is missing", "follow the setup in benchmarks/README.md"
+        )
+    return Path(directory, name)
 
 
 def concatenate(parts: Sequence[Pairs]) -> Pairs:
@@ -94,15 +65,14 @@ def shakespeare_bytes() -> bytes:
 
 
 @cache
-def shakespeare() -> Text:
-    """Return Tiny Shakespeare. Its last tenth is held out."""
+def shakespeare() -> tuple[Tensor, Tensor]:
+    """Return the characters of Tiny Shakespeare: nine tenths, and the held-out rest."""
     content = shakespeare_bytes()
     # Without its only "$", the text has 64 different characters.
     characters = np.frombuffer(content.replace(b"$", b"l"), np.uint8)
     text = torch.from_numpy(np.unique(characters, return_inverse=True)[1].astype(np.uint8))
     end = len(text) * 9 // 10
-    windows = text[end:].unfold(0, CONTEXT + 1, HELD_OUT_STRIDE)
-    return Text(text[:end], (windows[:, :-1], windows[:, 1:]))
+    return text[:end], text[end:]
 
 
 @cache
@@ -115,33 +85,21 @@ def fashion_mnist() -> Images:
     )
 
 
-def standardized_patients() -> tuple[list[Pairs], list[Pairs]]:
-    """Return the hospitals' training data and their test data, standardized in common.
-
-    A hospital that used its own statistics would hide how its patients differ from the others'.
-    """
-    training, test = zip(*map(_patients, HOSPITALS), strict=True)
-    deviation, mean = torch.std_mean(concatenate(training)[0], dim=0)
-
-    def standardize(parts: Sequence[Pairs]) -> list[Pairs]:
-        return [((inputs - mean) / deviation, is_ill) for inputs, is_ill in parts]
-
-    return standardize(training), standardize(test)
+@cache
+def mnist() -> Images:
+    """Return a part of MNIST, with images of shape (1, 14, 14)."""
+    data = mnist_images()
+    return Images(
+        training=(avg_pool2d(data.train_images.view(-1, 1, 28, 28), 2), data.train_labels),
+        held_out=(avg_pool2d(data.test_images.view(-1, 1, 28, 28), 2), data.test_labels),
+    )
 
 
-def _patients(hospital: str) -> list[Pairs]:
-    """Return a hospital's training and test data, prepared as in FLamby (arXiv 2210.04620)."""
-    directory = Path(os.environ["P2PNODE_DATA"], "heart-disease")
-    table = np.genfromtxt(directory / f"processed.{hospital}.data", delimiter=",")
-    table = np.delete(table, [10, 11, 12], axis=1)  # Mostly missing outside Cleveland.
-    table = table[~np.isnan(table).any(axis=1)]
-    chest_pain = table[:, [2]] == [2, 3, 4]
-    electrocardiogram = table[:, [6]] == [1, 2]
-    inputs = np.column_stack([table[:, [0, 1, 3, 4, 5, 7, 8, 9]], chest_pain, electrocardiogram])
-    is_ill = table[:, -1] > 0
-    test_rows = json.loads((directory / "test-rows.json").read_text())[hospital]
-    is_tested = np.isin(np.arange(len(table)), test_rows)
-    return [
-        (torch.tensor(inputs[rows]).float(), torch.tensor(is_ill[rows]).long())
-        for rows in (~is_tested, is_tested)
-    ]
+@cache
+def small_digits() -> Images:
+    """Return the digits that come with p2pnode, with images of shape (1, 8, 8)."""
+    task = digits(Shard(0, 1, 0))
+    training, held_out = (
+        (images.view(-1, 1, 8, 8), labels) for images, labels in (task.train_data, task.test_data)
+    )
+    return Images(training, held_out)

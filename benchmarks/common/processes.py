@@ -1,60 +1,49 @@
-"""Trains a swarm of real processes on this machine: each member is a script with its own node.
-
-The members' messages go to stderr. Unlike a simulation, a run depends on the machine's load.
-"""
+"""What benchmarks with real processes have in common."""
 
 from __future__ import annotations
 
-import subprocess
+import math
+import os
 import sys
-import tempfile
-import time
-from contextlib import ExitStack
+from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
-from benchmarks.common.meeting import POLL_S, Meeting
-from p2pnode.config.loading import child_environment
-from p2pnode.protocols.encoding.tensors import State
+import psutil
+from torch import nn
+
+from p2pnode import join
+
+# The only settings that differ from the defaults. They keep the swarm on this machine.
+LOOPBACK = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
 
 
-def run_members(script: str, run_json: str, *, members: int) -> list[tuple[State, int]]:
-    """Run a process for each member, and return their models and the bytes that they received.
-
-    Args:
-        script: A module whose arguments are the directory and index of a `Meeting`, and `run_json`.
-        run_json: The settings of the run.
-        members: Number of members.
-
-    Raises:
-        RuntimeError: A member has failed.
-    """
-    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
-        meetings = [Meeting(Path(directory), index, members) for index in range(members)]
-        processes = []
-        for meeting in meetings:
-            meeting.own_directory.mkdir()
-            processes.append(_start(stack, script, directory, str(meeting.index), run_json))
-        _wait_for_success(processes)
-        return [meeting.load_outcome() for meeting in meetings]
+def create_swarm(data_dir: Path, config: Mapping[str, object] | None = None) -> str:
+    """Return an invitation from the member in `data_dir`, so that all scripts can start at once."""
+    model = nn.Linear(1, 1)
+    with join(model, steps=math.inf, data_dir=data_dir, config=config, quiet=True) as swarm:
+        return swarm.invite()
 
 
-def _start(stack: ExitStack, script: str, *arguments: str) -> subprocess.Popen[bytes]:
-    """Start a member, which is killed when `stack` closes. Its node then stops by itself."""
-    process = subprocess.Popen(
-        [sys.executable, "-m", script, *arguments],
-        stdout=subprocess.DEVNULL,
-        env=child_environment() | {"OMP_NUM_THREADS": "1"},
-    )
-    stack.enter_context(process)
-    stack.callback(process.kill)
-    return process
+def redirect_output(path: Path) -> None:
+    """Append all further output of this process and of its children to a file."""
+    output = path.open("a", buffering=1, encoding="utf-8")
+    for descriptor in (1, 2):
+        os.dup2(output.fileno(), descriptor)
+    sys.stdout = output
+    sys.stderr = output
 
 
-def _wait_for_success(members: list[subprocess.Popen[bytes]]) -> None:
-    while True:
-        statuses = [member.poll() for member in members]
-        if any(statuses):
-            raise RuntimeError(f"a member has failed; the exit statuses are {statuses}")
-        if None not in statuses:
-            return
-        time.sleep(POLL_S)
+def process_tree(pid: int) -> list[psutil.Process]:
+    """Return a process and its descendants, or nothing if it has ended."""
+    with suppress(psutil.NoSuchProcess):
+        parent = psutil.Process(pid)
+        return [parent, *parent.children(recursive=True)]
+    return []
+
+
+def signal_tree(pid: int, number: int) -> None:
+    """Send a signal to a process and its descendants."""
+    for process in process_tree(pid):
+        with suppress(psutil.NoSuchProcess):
+            process.send_signal(number)

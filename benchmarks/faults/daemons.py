@@ -17,7 +17,8 @@ import psutil
 import torch
 from safetensors.torch import load_file
 
-from benchmarks import store
+from benchmarks.common.processes import process_tree, signal_tree
+from benchmarks.common.records import Record
 from benchmarks.faults import workload
 from p2pnode import P2PNodeError, Shard, Task
 from p2pnode.config.loading import child_environment
@@ -67,7 +68,7 @@ class Daemon:
             )
 
     def send(self, number: int) -> None:
-        workload.signal_tree(self._process.pid, number)
+        signal_tree(self._process.pid, number)
 
     def kill(self) -> None:
         self.send(signal.SIGKILL)
@@ -87,7 +88,7 @@ class Daemon:
         self.request(do="export", path=str(exported))
         status = self.request(do="status")
         memory = disk = 0
-        for process in workload.process_tree(self._process.pid):
+        for process in process_tree(self._process.pid):
             with suppress(psutil.NoSuchProcess):
                 memory += process.memory_info().rss
         for path in self.directory.rglob("*"):
@@ -102,7 +103,7 @@ class Daemon:
         }
 
 
-def measure(directory: Path, seed: int, *, seconds: float) -> store.Record:
+def measure(directory: Path, seed: int, *, seconds: float) -> Record:
     """Return the worst member's figures at each reading, which is also printed to stderr."""
     rng = random.Random(seed)
     started = time.monotonic()

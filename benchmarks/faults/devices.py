@@ -12,8 +12,8 @@ import psutil
 import torch
 from torch import Tensor
 
-from benchmarks import store
-from benchmarks.common.meeting import LOOPBACK
+from benchmarks.common.processes import LOOPBACK
+from benchmarks.common.records import Record
 from benchmarks.faults import workload
 from p2pnode import BackgroundNode, Config, SampleBuffer, Shard, Task
 from p2pnode.status.node import TrainerState
@@ -40,7 +40,7 @@ def make_task(shard: Shard, step_s: float) -> Task:
     return Task(workload.make_model(), samples.train, samples.test, loss, optimizer)
 
 
-def measure(directory: Path, seed: int) -> store.Record:
+def measure(directory: Path, seed: int) -> Record:
     """Return the figures of both situations."""
     figures = _measure_fleet(directory, seed) | _measure_converged(directory, seed)
     has_missed = {
@@ -51,7 +51,7 @@ def measure(directory: Path, seed: int) -> store.Record:
     return figures | {"missed": [name for name, is_missed in has_missed.items() if is_missed]}
 
 
-def _measure_fleet(directory: Path, seed: int) -> store.Record:
+def _measure_fleet(directory: Path, seed: int) -> Record:
     """Each figure is the lower accuracy of what the pair's `predict` serves."""
     with _device(directory / "a", FLEET_STEP_S) as first:
         invitation = first.call(lambda node: node.admission.invite())
@@ -78,7 +78,7 @@ def _measure_fleet(directory: Path, seed: int) -> store.Record:
             }
 
 
-def _measure_converged(directory: Path, seed: int) -> store.Record:
+def _measure_converged(directory: Path, seed: int) -> Record:
     """The CPU time is that of the training process and of this one, which feeds the node."""
     inputs, labels = workload.images()[1]
     unseen = inputs[labels == NEW_CLASS][:100]

@@ -1,1 +1,1 @@
-"""Generates docs/benchmarks.md from the stored results."""
+"""Generates docs/benchmarks.md, and the results in README.md, from the stored results."""

@@ -1,6 +1,11 @@
-"""Regenerates docs/benchmarks.md from the stored results."""
+"""Writes docs/benchmarks.md and the README's results again, without measuring."""
 
-from benchmarks.page import sections
+import argparse
+
+from benchmarks import RELEASE
+from benchmarks.page import rendering
+from benchmarks.store import Store
 
 if __name__ == "__main__":
-    sections.PAGE.write_text(sections.render(), "utf-8")
+    argparse.ArgumentParser(prog="python -m benchmarks page", description=__doc__).parse_args()
+    rendering.write(Store(RELEASE))

@@ -1,7 +1,7 @@
 """Measure the time until every member holds a good model, with p2pnode or a rival, on home links.
 
     python -m benchmarks rivals p2pnode --rate 0.002
-    python -m benchmarks rivals flower --python rivals-env/bin/python --rate 0.002 --interval 100
+    python -m benchmarks rivals flower --rate 0.002 --interval 100
 
 Makes one race for each combination of the options. It needs Linux, root, `ip` and /dev/net/tun. See
 benchmarks/rivals/README.md.
@@ -14,12 +14,11 @@ import json
 import sys
 from dataclasses import asdict
 from itertools import product
-from pathlib import Path
 
 import torch
 
-from benchmarks import RESULTS, store
-from benchmarks.common import data, network
+from benchmarks.common import data
+from benchmarks.rivals import tuned
 from benchmarks.rivals.race import race
 from benchmarks.rivals.settings import TARGETS, VARIANTS, Run
 
@@ -35,10 +34,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--interval", type=int, nargs="+", default=[0], help="steps per exchange")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3], help="0 is for tuning")
     parser.add_argument("--limit-s", type=float, default=600.0, help="when to give a race up")
-    parser.add_argument("--python", type=Path, default=sys.executable, help="runs the scripts")
     parser.add_argument("--verbose", action="store_true", help="print the first member's output")
-    parser.add_argument("--save", action="store_true", help="add the figures to --results")
-    parser.add_argument("--results", type=Path, default=RESULTS / "rivals.jsonl")
     options = parser.parse_args()
     variants = VARIANTS[options.system]
     options.variant = options.variant or variants[:1]
@@ -49,13 +45,12 @@ def parse_arguments() -> argparse.Namespace:
         parser.error(
             f"{options.system} needs {'a positive' if needs_interval else 'no'} --interval"
         )
-    if not network.is_available():
-        parser.error("this needs root, `unshare`, `ip` and /dev/net/tun")
     return options
 
 
 def main() -> None:
     options = parse_arguments()
+    tuned.prepare()
     torch.set_num_threads(1)
     data.fashion_mnist()  # It may need a download, and a race leaves this process offline.
     grid = product(options.data, options.variant, options.rate, options.interval, options.seeds)
@@ -68,14 +63,12 @@ def main() -> None:
             interval=interval,
             seed=seed,
         )
-        figures = race(run, python=options.python.absolute(), limit_s=options.limit_s)
+        figures = race(run, python=tuned.python_for(run.system), limit_s=options.limit_s)
         output = figures.pop("output")
         if options.verbose:
             print(output, file=sys.stderr)
         record = asdict(run) | figures
         print(json.dumps(record), flush=True)
-        if options.save:
-            store.add(options.results, record, case=[key for key in asdict(run) if key != "seed"])
 
 
 if __name__ == "__main__":

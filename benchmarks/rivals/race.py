@@ -6,25 +6,26 @@ import json
 import math
 import multiprocessing
 import os
+import signal
 import subprocess
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from functools import cached_property
 from pathlib import Path
 
 import numpy as np
-import psutil
 import torch
 from torch import Tensor
 from torch.nn.utils import vector_to_parameters
 
-from benchmarks import ROOT, store
+from benchmarks import ROOT
 from benchmarks.common import data
-from benchmarks.common.meeting import create_swarm
 from benchmarks.common.network import BYTES_PER_MBIT, INTERFACE, Access, Network, enter_namespace
+from benchmarks.common.processes import create_swarm, signal_tree
+from benchmarks.common.records import Record
 from benchmarks.rivals import settings
 from benchmarks.rivals.member import CLASSES, make_model
 from benchmarks.rivals.settings import MEMBERS, Run
@@ -123,7 +124,7 @@ class Referee:
         return None
 
 
-def race(run: Run, *, python: Path, limit_s: float) -> store.Record:
+def race(run: Run, *, python: Path, limit_s: float) -> Record:
     """Return the figures of a race. `seconds` is None if the target was not reached in time.
 
     This moves the calling thread into a network namespace without a route to the outside.
@@ -193,17 +194,9 @@ def _start(
         stderr=subprocess.STDOUT,
     )
     stack.enter_context(script)
-    stack.callback(_kill_with_children, script.pid)
+    # A node would outlive its script, and write to the directory that is being removed.
+    stack.callback(signal_tree, script.pid, signal.SIGKILL)
     return script
-
-
-def _kill_with_children(pid: int) -> None:
-    """A node would outlive its script, and write to the directory that is being removed."""
-    with suppress(psutil.NoSuchProcess):
-        script = psutil.Process(pid)
-        for process in (*script.children(recursive=True), script):
-            with suppress(psutil.NoSuchProcess):
-                process.kill()
 
 
 def _sent_bytes(pid: int) -> int:

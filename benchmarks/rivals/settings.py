@@ -18,7 +18,6 @@ BATCH_SIZE = 32
 STEP_S = 0.1  # Steps are padded to this duration.
 STEPS = 6000  # The length of a script that is not stopped.
 TARGETS = {"similar": 0.87, "skewed": 0.83}  # Test accuracies, by the division of the data.
-TUNING_SEED = 0
 
 # The model has a twentieth of 10 M parameters, and the links get a twentieth of these rates.
 SCALE = 20

@@ -10,6 +10,7 @@ start-up comes from the difference between a full run and a run of two rounds.
 from __future__ import annotations
 
 import argparse
+import json
 import math
 import os
 from collections.abc import Sequence
@@ -20,9 +21,8 @@ from multiprocessing import get_context
 from pathlib import Path
 from statistics import fmean
 
-from benchmarks import RESULTS, store
+from benchmarks.common.records import Record, standard_error
 from benchmarks.simulator.process import call
-from benchmarks.store import Record
 
 ENGINES = {"scale": ["fast"], "engines": ["fast", "faithful"]}
 SYSTEMS = ("sparse", "models", "flower", "gossipy")
@@ -72,7 +72,7 @@ def _print_summary(case: Record, runs: Sequence[Record]) -> None:
     print(*(f"{key}={value}" for key, value in case.items()))
     for name in runs[0]:
         values = [run[name] for run in runs]
-        error = f" ± {store.standard_error(values):.4g}" if len(runs) > 1 else ""
+        error = f" ± {standard_error(values):.4g}" if len(runs) > 1 else ""
         print(f"  {name:<32} {fmean(values):,.6g}{error}")
 
 
@@ -87,7 +87,6 @@ def _parse_options() -> argparse.Namespace:
         command = commands.add_parser(name, help=purpose)
         command.add_argument("--nodes", type=int, nargs="+", default=nodes)
         command.add_argument("--seeds", type=int, nargs="+", default=seeds)
-        command.add_argument("--results", type=Path, default=RESULTS / "simulator.jsonl")
         if name == "rivals":
             command.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
             command.add_argument("--rounds", type=int, default=60)
@@ -105,7 +104,7 @@ def _parse_options() -> argparse.Namespace:
 
 
 def main() -> None:
-    """Store each run, and print the means and standard errors over the seeds."""
+    """Print each run as JSON, and then the means and standard errors over the seeds."""
     options = _parse_options()
     os.environ.update(ENVIRONMENT)
     results: list[tuple[Record, list[Record]]] = [(case, []) for case in _cases(options)]
@@ -117,8 +116,7 @@ def main() -> None:
             figures = _in_new_process("run_p2pnode:quickstart", seed=seed, **case)
         runs.append(figures)
         record = {"benchmark": options.command, **case, "seed": seed, **figures}
-        store.add(options.results, record, case=["benchmark", *case])
-        print(record, flush=True)
+        print(json.dumps(record), flush=True)
     for case, runs in results:
         _print_summary(case, runs)
 

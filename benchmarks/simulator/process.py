@@ -9,17 +9,17 @@ from pkgutil import resolve_name
 
 import psutil
 
-from benchmarks import store
+from benchmarks.common.records import Record, cpu_seconds
 
 
-def call(function: str, settings: store.Record) -> store.Record:
+def call(function: str, settings: Record) -> Record:
     """Call "module:function" of this package. No system pays for the imports of another."""
     return dict(resolve_name(f"{__package__}.{function}")(**settings))
 
 
 def total_cpu_seconds() -> float:
     """Return the CPU time of this process and its descendants, including those still running."""
-    total = store.cpu_seconds()
+    total = cpu_seconds()
     for child in psutil.Process().children(recursive=True):
         with suppress(psutil.NoSuchProcess):
             times = child.cpu_times()

@@ -13,9 +13,9 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 from flwr.simulation import run_simulation
 
+from benchmarks.common.records import Record
 from benchmarks.simulator.process import total_cpu_seconds
 from benchmarks.simulator.workload import LOCAL_STEPS, accuracy, node_task, round_batches
-from benchmarks.store import Record
 
 BACKEND = {
     "init_args": {"address": "local", "num_cpus": 1},  # Never join a running cluster.

@@ -10,9 +10,9 @@ import sys
 from statistics import fmean
 from types import ModuleType, SimpleNamespace
 
+from benchmarks.common.records import Record
 from benchmarks.simulator.process import total_cpu_seconds
 from benchmarks.simulator.workload import accuracy, node_task, round_batches
-from benchmarks.store import Record
 from p2pnode.tasks.task import Task
 
 ROUND_TICKS = 100  # As in gossipy's examples.

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import p2pnode
+from benchmarks.common.records import Record
 from benchmarks.simulator.process import peak_rss_mib, total_cpu_seconds
 from benchmarks.simulator.workload import LOCAL_STEPS, make_task
-from benchmarks.store import Record
 
 ROUND_S = 2.0  # As in quickstart.
 

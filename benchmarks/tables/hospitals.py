@@ -9,39 +9,37 @@ from __future__ import annotations
 
 import csv
 import json
-import os
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 import torch
 
-from benchmarks import RESULTS
-from benchmarks.tables.runner import format_percent, in_fork, train_together
+from benchmarks.common.data import provided
+from benchmarks.common.jobs import Measurement
+from benchmarks.common.records import Runs, format_mean, markdown
+from benchmarks.tables.runner import in_directory, in_fork, train_together
 from p2pnode.recipes.files import read_table
 from p2pnode.recipes.result import read_result
 
-RESULTS_FILE = RESULTS / "tables_hospitals.jsonl"
 SITES = ("cleveland", "hungarian", "switzerland", "va")
 COLUMNS = "age sex cp trestbps chol fbs restecg thalach exang oldpeak"
 LABEL = "outcome"
 CHEST_PAIN = {1: "typical", 2: "atypical", 3: "non-anginal", 4: "asymptomatic"}
 RESTING_ECG = {0: "normal", 1: "st-t", 2: "hypertrophy"}
-SCHEDULES = {
-    "together": "all four start together",
-    "pooled": "one member has all rows",
-    "slow": "Cleveland, which has the most rows, runs a third of the time",
-}
+# The published seeds. In "slow", Cleveland, which has the most rows, runs a third of the time.
+SCHEDULES = {"together": (1, 2, 3), "pooled": (1, 2, 3), "slow": ()}
 
 Row = list[object]
 
 
 def read_site(name: str) -> tuple[list[Row], list[Row]]:
     """Return a hospital's training and test rows."""
-    directory = Path(os.environ["P2PNODE_DATA"]) / "heart-disease"
+    directory = provided("heart-disease")
     rows = []
     for line in (directory / f"processed.{name}.data").read_text().split():
         *cells, _slope, _ca, _thal, diagnosis = line.split(",")  # Mostly missing.
@@ -106,22 +104,30 @@ def run(schedule: str, seed: int, directory: Path) -> dict[str, Any]:
     return figures
 
 
-def table(results: Sequence[dict[str, Any]]) -> str:
-    """Return a Markdown table of accuracies: means over seeds, with their standard errors."""
+MEASUREMENTS = [
+    Measurement(
+        name=f"hospitals/{name}", run=partial(in_directory, run, name), seeds=seeds, minutes=0.7
+    )
+    for name, seeds in SCHEDULES.items()
+]
+
+
+def table(results: Mapping[str, Runs]) -> str:
+    """Return the accuracies in percent, on all test rows and at each hospital."""
     groups = defaultdict[str, list[Sequence[float]]](list)
-    for result in results:
-        if alone := result.get("alone"):
-            own = [correct[site] for site, correct in enumerate(alone)]
-            groups["alone, at its own hospital"].append(own)
-            groups["alone, mean of the four models"].append(
-                [fmean(site) for site in zip(*alone, strict=True)]
-            )
-            groups["together and blended, at its own hospital"].append(result["final"])
-        groups[result["schedule"]].append(result["correct"])
-    sizes = results[0]["rows"]
-    lines = [f"| model | seeds | all test rows | {' | '.join(SITES)} |", "|---" * 7 + "|"]
-    for name, runs in groups.items():
-        columns = [[sum(correct) / sum(sizes) for correct in runs]]
-        columns += [[correct[site] / size for correct in runs] for site, size in enumerate(sizes)]
-        lines.append(f"| {name} | {len(runs)} | {' | '.join(map(format_percent, columns))} |")
-    return "\n".join(lines)
+    for result in results.get("together", []):
+        alone = result["alone"]
+        own = [correct[site] for site, correct in enumerate(alone)]
+        groups["alone, at its own hospital"].append(own)
+        groups["alone, mean of the four models"].append(list(map(fmean, zip(*alone, strict=True))))
+        groups["together and blended, at its own hospital"].append(result["final"])
+    for schedule, runs in results.items():
+        groups[schedule] = [result["correct"] for result in runs]
+    sizes = next(iter(results.values()))[0]["rows"]
+    rows = []
+    for name, counts in groups.items():
+        cells = [format_mean(100 * sum(correct) / sum(sizes) for correct in counts)]
+        for site, size in enumerate(sizes):
+            cells.append(format_mean(100 * correct[site] / size for correct in counts))
+        rows.append([name, *cells])
+    return markdown(["model", "all test rows", *SITES], rows)

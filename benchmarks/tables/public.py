@@ -8,10 +8,10 @@ without identifiers and dates.
 
 from __future__ import annotations
 
-import os
 import resource
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -23,10 +23,11 @@ from sklearn import compose, ensemble, linear_model, metrics, pipeline, preproce
 
 import p2pnode
 import p2pnode.recipes.local_table
-from benchmarks import RESULTS, store
-from benchmarks.tables.runner import in_fork, train_together
+from benchmarks.common.data import provided
+from benchmarks.common.jobs import Measurement
+from benchmarks.common.records import Runs, cell, cpu_seconds, format_mean, markdown
+from benchmarks.tables.runner import in_directory, in_fork, train_together
 
-RESULTS_FILE = RESULTS / "tables_public.jsonl"
 FEW_ROWS = 400
 METRICS = {
     "AUC": metrics.roc_auc_score,
@@ -56,14 +57,12 @@ TABLES = {
     "wine": Workload("quality", "RMSE"),
     "flights": Workload("late", "AUC", (), ("tailnum", "time_hour")),
 }
-SCHEDULES = dict.fromkeys(TABLES, "all rows")
-SCHEDULES |= {f"{name}-{FEW_ROWS}": f"{FEW_ROWS} rows per site" for name in TABLES}
 
 
 def write_sites(schedule: str, seed: int, directory: Path) -> list[str]:
     """Write SITE.csv and SITE.test.csv, and return the sites, largest first."""
     name, _, limit = schedule.partition("-")
-    path = Path(os.environ["P2PNODE_DATA"], "tables", f"{name}.csv.gz")
+    path = provided(f"tables/{name}.csv.gz")
     rows = pd.read_csv(path, dtype=str, keep_default_na=False)
     rows = rows[rows[TABLES[name].label] != "NA"].drop(columns=list(TABLES[name].leaks))
     rows = rows.drop_duplicates()
@@ -146,7 +145,7 @@ def run(schedule: str, seed: int, directory: Path) -> dict[str, Any]:
     """Run a schedule in an empty directory, and return its figures."""
     workload = TABLES[schedule.partition("-")[0]]
     sites = in_fork(write_sites, schedule, seed, directory)
-    cpu_before = store.cpu_seconds()
+    cpu_before = cpu_seconds()
     documents = train_together(
         {site: directory / f"{site}.csv" for site in sites},
         directory,
@@ -154,7 +153,7 @@ def run(schedule: str, seed: int, directory: Path) -> dict[str, Any]:
         flags=["--seed", str(seed)],
     )
     costs = {
-        "cpu_s_per_site": round((store.cpu_seconds() - cpu_before) / len(sites)),
+        "cpu_s_per_site": round((cpu_seconds() - cpu_before) / len(sites)),
         # Of any process so far, so it is an upper bound. A site's node adds about 130 MB.
         "peak_mb": round(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1024 / 1e6),
         "rounds": documents[sites[0]]["rounds"],
@@ -163,21 +162,29 @@ def run(schedule: str, seed: int, directory: Path) -> dict[str, Any]:
     return costs | in_fork(score, workload, sites, directory)
 
 
-def table(results: Sequence[dict[str, Any]]) -> str:
-    """Return a Markdown table of means over seeds. The gain is paired, with its standard error."""
-    lines = [
-        f"| table | {' | '.join(MODELS)} | together − alone | sites worse than boosting, alone |",
-        "|---" * (len(MODELS) + 3) + "|",
-    ]
-    for schedule in SCHEDULES:
-        if runs := [result for result in results if result["schedule"] == schedule]:
-            gains = [each["together"] - each["alone"] for each in runs]
-            worse = [sum(each["worse"][name] for each in runs) for name in ("boosting", "alone")]
-            cells = [
-                f"{schedule}, {TABLES[schedule.partition('-')[0]].metric}",
-                *(f"{fmean(each[name] for each in runs):#.3g}" for name in MODELS),
-                f"{fmean(gains):+.3f} ± {store.standard_error(gains):.3f}",
-                f"{worse[0]}, {worse[1]} of {sum(len(each['verdicts']) for each in runs)}",
-            ]
-            lines.append(f"| {' | '.join(cells)} |")
-    return "\n".join(lines)
+def _measurement(schedule: str, *, seeds: Sequence[int], minutes: float) -> Measurement:
+    measure = partial(in_directory, run, schedule)
+    return Measurement(name=f"tables/{schedule}", run=measure, seeds=seeds, minutes=minutes)
+
+
+MEASUREMENTS = [
+    *(_measurement(name, seeds=[1], minutes=4) for name in TABLES),
+    *(_measurement(f"{name}-{FEW_ROWS}", seeds=[1, 2, 3], minutes=1.1) for name in TABLES),
+]
+
+
+def table(results: Mapping[str, Runs]) -> str:
+    """Return each model's score. The gain over training alone is paired."""
+    rows = []
+    for schedule, runs in results.items():
+        digits = 3 if runs[0]["together"] < 1 else 1
+        worse = [sum(each["worse"][name] for each in runs) for name in ("boosting", "alone")]
+        row = [
+            f"{schedule}, {TABLES[schedule.partition('-')[0]].metric}",
+            *(cell(runs, name, digits) for name in MODELS),
+            format_mean((each["together"] - each["alone"] for each in runs), digits=digits),
+            f"{worse[0]}, {worse[1]} of {sum(len(each['verdicts']) for each in runs)}",
+        ]
+        rows.append(row)
+    header = ["table", *MODELS, "together − alone", "sites worse than boosting, alone"]
+    return markdown(header, rows)

@@ -13,12 +13,14 @@ import os
 import runpy
 import signal
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from statistics import fmean, stdev
 from typing import Any, TypeVar
+
+from benchmarks.common.processes import redirect_output
 
 LOOPBACK = ("listen=/ip4/127.0.0.1/tcp/0", "mdns=false", "upnp=false")
 RUN_S_MAX = 7200.0
@@ -42,10 +44,7 @@ class ForkedCommand:
 
     def _run(self, arguments: list[str]) -> None:
         os.chdir(self.log.parent)
-        streams: tuple[Any, Any] = (sys.stdout, sys.stderr)
-        for stream in streams:
-            os.dup2(os.open(self.log, os.O_WRONLY | os.O_APPEND), stream.fileno())
-            stream.reconfigure(line_buffering=True)
+        redirect_output(self.log)
         signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job ignores it.
         sys.argv = arguments
         runpy.run_module("p2pnode", run_name="__main__")
@@ -90,6 +89,12 @@ def in_fork(function: Callable[..., T], *arguments: object) -> T:
     """Return the result of a call in a forked process."""
     with multiprocessing.get_context("fork").Pool(1) as pool:
         return pool.apply(function, arguments)
+
+
+def in_directory(run: Callable[[str, int, Path], T], schedule: str, seed: int) -> T:
+    """Return the result of a run in a temporary directory."""
+    with tempfile.TemporaryDirectory() as directory:
+        return run(schedule, seed, Path(directory))
 
 
 @contextmanager
@@ -162,9 +167,3 @@ def _read_document(log: Path) -> dict[str, Any]:
     if not lines:
         raise RuntimeError(f"the command has printed no result:\n{log.read_text()}")
     return dict(json.loads(lines[-1]))
-
-
-def format_percent(values: Sequence[float]) -> str:
-    """Return the mean of fractions in percent, with its standard error."""
-    mean = f"{100 * fmean(values):.1f}"
-    return mean if len(values) == 1 else f"{mean} ± {100 * stdev(values) / len(values) ** 0.5:.1f}"

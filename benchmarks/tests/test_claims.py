@@ -10,4 +10,5 @@ from benchmarks.claims import claim_holds
 )
 def test_a_claim_needs_both_margins(close: float, worse: float, holds: bool) -> None:
     means = {"one byte": 0.8, "float32": close, "one node": worse}
-    assert claim_holds("just_one_byte", means) == holds
+    run = {arm: {"accuracy": [10, 100 * mean]} for arm, mean in means.items()}
+    assert claim_holds("just_one_byte", [run]) == holds

@@ -1,4 +1,4 @@
-"""docs/benchmarks.md matches the stored results."""
+"""The README and docs/benchmarks.md show the stored results, and nothing else."""
 
 import re
 from pathlib import Path
@@ -7,33 +7,27 @@ import pytest
 
 pytest.importorskip("pandas")  # The benchmarks of `train` import it.
 
-from benchmarks import ROOT, store
-from benchmarks.page import sections
+from benchmarks import RELEASE, catalog
+from benchmarks.common.records import format_mean
+from benchmarks.page import rendering
+from benchmarks.store import Store
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 
-def test_page_is_current_and_renders_without_git(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pages_are_current_and_render_without_git(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")
-    assert sections.PAGE.read_text("utf-8") == sections.render(), "run `python -m benchmarks page`"
+    for path, text in rendering.render(Store(RELEASE)).items():
+        assert path.read_text("utf-8") == text, "run `python -m benchmarks page`"
 
 
-def test_figures_of_the_readme_are_on_the_page() -> None:
-    readme = (ROOT / "README.md").read_text("utf-8").replace("*", "")
-    figure = re.compile(r"[\d.]+ ± [\d.]*\d")
-    figures = set(figure.findall(readme))
-    assert figures
-    assert figures <= set(figure.findall(sections.PAGE.read_text("utf-8")))
+def test_without_results_the_pages_have_no_figure_and_name_what_is_missing(tmp_path: Path) -> None:
+    pages = rendering.render(Store(tmp_path / "none.jsonl"))
+    assert not re.search(r"\d ± \d", pages[rendering.README])
+    for each in catalog.MEASUREMENTS:
+        assert (f"`{each.name}`" in pages[rendering.PAGE]) == bool(each.seeds)
 
 
-@pytest.mark.parametrize(("commit", "recorded_at"), [("a-dirty", None), (None, None), ("a", "b")])
-def test_refuses_results_of_uncommitted_code(
-    commit: str | None, recorded_at: str | None, tmp_path: Path
-) -> None:
-    path = tmp_path / "results.jsonl"
-    origin = store.Origin(
-        command=None, machine=None, commit=commit, date="2026-01-01", recorded_at=recorded_at
-    )
-    store.add(path, {"loss": 1.0}, case=[], origin=origin)
-    with pytest.raises(ValueError, match="uncommitted"):
-        sections.describe_origin(path)
+def test_a_cell_states_its_number_of_seeds() -> None:
+    assert format_mean([1.0, 3.0]) == "2.0 ± 1.0 (2)"
+    assert format_mean([1.0]) == "1.0 (1)"

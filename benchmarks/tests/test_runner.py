@@ -13,12 +13,12 @@ def test_documented_programs_exist() -> None:
     pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")]
     text = "\n".join(page.read_text("utf-8") for page in pages)
     names = set(re.findall(r"python -m benchmarks ([a-z_]+)", text))
-    assert "quick" in names
+    assert "release" in names
     assert names <= find_programs().keys()
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", sorted(find_programs().keys() - {"page"}))
+@pytest.mark.parametrize("name", sorted(find_programs()))
 @pytest.mark.filterwarnings("ignore:.*found in sys.modules:RuntimeWarning")
 def test_program_starts_and_rejects_an_unknown_option(
     name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -1,12 +1,13 @@
 """Runs the simulator's benchmark at a tiny size, without the optional rivals."""
 
+import json
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-from benchmarks import ROOT, store
+from benchmarks import ROOT
+from benchmarks.common.records import Record, cpu_seconds
 from benchmarks.simulator.process import total_cpu_seconds
 from benchmarks.simulator.workload import LOCAL_STEPS
 
@@ -14,17 +15,16 @@ pytestmark = pytest.mark.long
 NODES = 5
 
 
-def benchmark(directory: Path, *arguments: str) -> list[store.Record]:
-    results = directory / "results.jsonl"
-    options = [f"--nodes={NODES}", "--seeds=1", f"--results={results}"]
+def benchmark(*arguments: str) -> list[Record]:
+    options = [f"--nodes={NODES}", "--seeds=1"]
     command = [sys.executable, "-m", "benchmarks", "simulator", *arguments, *options]
-    subprocess.run(command, cwd=ROOT, check=True)
-    return store.read(results)
+    lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
+    return [json.loads(line) for line in lines if line.startswith("{")]
 
 
 @pytest.mark.quality
-def test_stores_a_run_of_each_engine(tmp_path: Path) -> None:
-    runs = benchmark(tmp_path, "engines", "--seconds", "16")
+def test_prints_a_run_of_each_engine() -> None:
+    runs = benchmark("engines", "--seconds", "16")
     assert [run["fidelity"] for run in runs] == ["fast", "faithful"]
     for run in runs:
         assert run["failed_checks"] == 0
@@ -34,8 +34,8 @@ def test_stores_a_run_of_each_engine(tmp_path: Path) -> None:
 
 
 @pytest.mark.quality
-def test_our_modes_take_about_as_many_steps_as_the_rivals(tmp_path: Path) -> None:
-    runs = benchmark(tmp_path, "rivals", "--rounds", "10", "--systems", "sparse", "models")
+def test_our_modes_take_about_as_many_steps_as_the_rivals() -> None:
+    runs = benchmark("rivals", "--rounds", "10", "--systems", "sparse", "models")
     assert [run["system"] for run in runs] == ["sparse", "models"]
     for run in runs:
         assert run["steps"] == pytest.approx(10 * NODES * LOCAL_STEPS, rel=0.15)
@@ -48,5 +48,5 @@ def test_cpu_time_includes_running_children() -> None:
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
         child.stdout.readline()
-        assert total_cpu_seconds() - store.cpu_seconds() > 0.2
+        assert total_cpu_seconds() - cpu_seconds() > 0.2
         child.communicate(b"\n")

@@ -1,0 +1,72 @@
+"""Everything that the README and the benchmarks page show, by table."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from fnmatch import fnmatchcase
+
+from benchmarks import BenchmarkError, claims, methods, open_ended, seconds, standard
+from benchmarks.common.jobs import Measurement
+from benchmarks.common.records import Runs
+from benchmarks.rivals import report as rivals_report
+from benchmarks.rivals import tuned
+from benchmarks.tables import hospitals, public
+from benchmarks.workloads import lists, report
+
+RELEASE_MINUTES_MAX = 300  # On two cores.
+
+MEASUREMENTS = [
+    *lists.MEASUREMENTS,
+    *claims.MEASUREMENTS,
+    *methods.MEASUREMENTS,
+    *open_ended.MEASUREMENTS,
+    *hospitals.MEASUREMENTS,
+    *public.MEASUREMENTS,
+    *standard.MEASUREMENTS,
+    *seconds.MEASUREMENTS,
+    *tuned.MEASUREMENTS,
+]
+
+# Each takes the runs of its measurements, by the part of their names after the slash.
+TABLES: dict[str, Callable[[Mapping[str, Runs]], str]] = {
+    **dict.fromkeys(lists.LISTS, report.score_table),
+    "real": report.cross_check_table,
+    "claims": claims.table,
+    "methods": methods.table,
+    "open_ended": open_ended.table,
+    "hospitals": hospitals.table,
+    "tables": public.table,
+    "standard": standard.table,
+    "seconds": seconds.table,
+    "rivals": rivals_report.table,
+}
+
+
+def select(patterns: Sequence[str]) -> list[Measurement]:
+    """Return the measurements that match any name, table or wildcard pattern, or else all.
+
+    Raises:
+        BenchmarkError: A pattern matches nothing.
+    """
+    selected = {}
+    for pattern in patterns or ["*"]:
+        matching = {each.name: each for each in MEASUREMENTS if _matches(each.name, pattern)}
+        if not matching:
+            raise BenchmarkError(
+                f"no measurement matches {pattern!r}",
+                f"name a row, such as epochs/cnn, or one of these tables: {', '.join(TABLES)}",
+                "to see all rows, run `python -m benchmarks release --list`",
+            )
+        selected |= matching
+    return list(selected.values())
+
+
+def rows_of(table: str, runs: Mapping[str, Runs]) -> dict[str, Runs]:
+    """Return the argument of a function in `TABLES`, given runs by their full names."""
+    prefix = f"{table}/"
+    names = [name for name in runs if name.startswith(prefix) and runs[name]]
+    return {name.removeprefix(prefix): runs[name] for name in names}
+
+
+def _matches(name: str, pattern: str) -> bool:
+    return fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}/*")

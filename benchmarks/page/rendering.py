@@ -1,0 +1,85 @@
+"""Fills the templates in this directory. They state no measured number themselves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from jinja2 import StrictUndefined, Template
+
+from benchmarks import RESULTS, ROOT, BenchmarkError, catalog, claims, methods
+from benchmarks.common.records import Runs, cell
+from benchmarks.rivals import report as rivals
+from benchmarks.store import Store
+
+PAGE = ROOT / "docs" / "benchmarks.md"
+README = ROOT / "README.md"
+BEGIN = "<!-- Generated from benchmarks/page/readme.jinja. -->\n"
+END = "<!-- End of the generated part. -->\n"
+
+
+def render(store: Store) -> dict[Path, str]:
+    """Return the text of both pages. Raises `BenchmarkError` if the README lacks its markers."""
+    runs = _published_runs(store)
+    variables = {
+        "latest": store.results[-1] if store.results else None,
+        "measured_runs": sum(map(len, runs.values())),
+        "planned_runs": sum(len(each.seeds) for each in catalog.MEASUREMENTS),
+        "images": _images(runs),
+        "table": partial(_table, runs),
+        "cell": lambda name, *figure: cell(runs[name], *figure),
+        "new_data": lambda name: cell([run["new_data"] for run in runs[name]], "worst_file"),
+    }
+
+    def fill(name: str) -> str:
+        source = Path(__file__).with_name(name).read_text("utf-8")
+        return Template(source, undefined=StrictUndefined, trim_blocks=True).render(variables)
+
+    before, _, rest = README.read_text("utf-8").partition(BEGIN)
+    _, end, after = rest.partition(END)
+    if not end:
+        raise BenchmarkError("README.md has no place for the results", f"restore {BEGIN + END!r}")
+    return {
+        PAGE: f"{fill('page.jinja')}\n",
+        README: f"{before}{BEGIN}\n{fill('readme.jinja')}\n\n{END}{after}",
+    }
+
+
+def write(store: Store) -> None:
+    """Write both pages, and replace all their images."""
+    for path, text in render(store).items():
+        path.write_text(text, "utf-8")
+        print(f"wrote {path.relative_to(ROOT)}")
+    for path in RESULTS.glob("*.png"):
+        path.unlink()
+    for name, draw in _images(_published_runs(store)).items():
+        draw(RESULTS / f"{name}.png")
+
+
+def _published_runs(store: Store) -> dict[str, Runs]:
+    runs = {}
+    for each in catalog.MEASUREMENTS:
+        stored = store.runs(each.name)
+        if each.seeds:
+            runs[each.name] = [stored[seed] for seed in each.seeds if seed in stored]
+    return runs
+
+
+def _table(runs: dict[str, Runs], table: str) -> str:
+    parts = []
+    if rows := catalog.rows_of(table, runs):
+        parts.append(catalog.TABLES[table](rows))
+    if absent := [f"`{name}`" for name in runs if name.startswith(f"{table}/") and not runs[name]]:
+        parts.append(f"*Not yet measured at this commit:* {', '.join(absent)}.")
+    return "\n\n".join(parts)
+
+
+def _images(runs: dict[str, Runs]) -> dict[str, Callable[[Path], None]]:
+    """Return what draws each image that has results."""
+    papers = catalog.rows_of("claims", runs)
+    images = {paper: partial(claims.draw, paper, papers[paper]) for paper in papers}
+    for table, draw in (("methods", methods.draw), ("rivals", rivals.draw)):
+        if rows := catalog.rows_of(table, runs):
+            images[table] = partial(draw, rows)
+    return images

@@ -1,1 +1,0 @@
-"""A short check of learning quality: together, alone and pooled, against stored results."""

@@ -1,0 +1,1 @@
+"""Users' scripts, with their sites, links and faults. Start at `workload`, and then `launcher`."""

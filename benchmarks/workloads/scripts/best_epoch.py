@@ -1,0 +1,42 @@
+"""The README's loop, which validates after each epoch, and saves the best."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from benchmarks.workloads.member import Member
+
+SAVED = "best.pt"
+
+
+def train(model: nn.Module, member: Member) -> None:
+    """Train from step 0. After a restart, only a better epoch replaces the saved one."""
+    recipe = member.recipe
+    validation = member.validation
+    assert validation is not None, "this script needs sites with validation data"
+    assert not member.start.resume_at, "this script has no checkpoint to resume from"
+    loader = recipe.loader(member.training, seed=member.seed)
+    train_step = recipe.make_train_step(model, plan=member.plan)
+    path = member.directory / SAVED
+    best = torch.load(path, weights_only=True)["score"] if path.exists() else -math.inf
+    with member.join(model, steps=member.plan) as swarm:
+        mean = member.clock.timed(swarm.mean)
+        for _ in range(round(member.start.stop_at * recipe.epochs)):
+            model.train()
+            for batch in member.clock.timed_epoch(swarm.epoch(loader)):
+                member.step(swarm, partial(train_step, batch))
+            score = mean(recipe.validate(model, validation), weight=len(validation[0]))
+            if score > best:
+                best = score
+                torch.save({"model": model.state_dict(), "score": score}, path)
+        member.close(swarm)
+
+
+def load(model: nn.Module, path: Path) -> None:
+    """Load the file that `train` has saved."""
+    model.load_state_dict(torch.load(path, weights_only=True)["model"])
