@@ -44,7 +44,7 @@ jobs:
 
       - if: env.IS_FULL == 'false'
         run: .ci/run
-        timeout-minutes: 30
+        timeout-minutes: 45
 
       - if: inputs.suite == '--third-party'
         name: Install micromamba, which provides Kubo

@@ -27,8 +27,8 @@ from tools.planted.bugs import Bug, Misplanted, bugs, copy_tree
 
 TEST_S_MAX = 120  # per test, because a bug may make it hang
 RUN_S_MAX = 900  # per pytest run
-FAILED = re.compile(r"^(?:FAILED|ERROR) (tests/\S+\.py::.+?)(?: - .*)?$", re.MULTILINE)
-COLLECTION = re.compile(r"^ERROR (tests/\S+\.py)(?: - .*)?$", re.MULTILINE)
+FAILED = re.compile(r"^(?:FAILED|ERROR) (\S*tests/\S+\.py::.+?)(?: - .*)?$", re.MULTILINE)
+COLLECTION = re.compile(r"^ERROR (\S*tests/\S+\.py)(?: - .*)?$", re.MULTILINE)
 PYTEST_RAN = (0, 1)  # exit statuses that mean that the tests were found and ran
 
 

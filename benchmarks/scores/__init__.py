@@ -1,0 +1,1 @@
+"""The scores that every push checks."""
