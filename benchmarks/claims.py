@@ -12,9 +12,9 @@ from functools import partial
 from pathlib import Path
 from statistics import fmean
 
-import p2pnode
 from benchmarks.common.jobs import Measurement
 from benchmarks.common.records import Record, Runs, format_mean, markdown
+from benchmarks.common.simulation import simulate
 from p2pnode.figures import COLORS, figure_axes
 from p2pnode.simulations.experiment.plot import mean_curve
 
@@ -31,15 +31,13 @@ LEAD_MIN = 1.0
 
 def measure(paper: str, seed: int) -> Record:
     """Return each arm's curve: the steps per node, and the nodes' mean accuracy in percent."""
-    result = p2pnode.simulate(scenario=paper, seed=seed, progress=False)
-    if not result.ok:
-        raise RuntimeError(result.failures[0])
+    runs = simulate(scenario=paper, seed=seed)
     return {
         arm: {
-            "steps": [round(each, 1) for each in mean_curve(runs, "steps")],
-            "accuracy": [round(100 * each, 2) for each in mean_curve(runs, "accuracy_mean")],
+            "steps": [round(each, 1) for each in mean_curve([run], "steps")],
+            "accuracy": [round(100 * each, 2) for each in mean_curve([run], "accuracy_mean")],
         }
-        for arm, runs in result.runs.items()
+        for arm, run in runs.items()
     }
 
 

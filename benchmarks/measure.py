@@ -23,7 +23,7 @@ from benchmarks.workloads import launcher, lists
 
 
 def with_real_processes(measurement: Measurement) -> Measurement:
-    """Raises `BenchmarkError` unless it is a workload."""
+    """Return the measurement for `--real`. Raises `BenchmarkError` unless it is a workload."""
     if measurement.name.partition("/")[0] not in lists.LISTS:
         raise BenchmarkError(
             f"--real has no effect on {measurement.name}",
@@ -55,7 +55,7 @@ def main() -> int:
                 print(json.dumps(record), flush=True)
     for table, format_table in catalog.TABLES.items():
         if not options.json and (rows := catalog.rows_of(table, runs)):
-            print(f"\n{table}\n\n{format_table(rows)}")
+            print(f"\n{table}: mean ± standard error (seeds)\n\n{format_table(rows)}")
     return int(sum(map(len, runs.values())) < len(jobs))
 
 

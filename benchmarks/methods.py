@@ -24,6 +24,7 @@ from torch.optim import SGD
 import p2pnode
 from benchmarks.common.jobs import Measurement
 from benchmarks.common.records import Record, Runs, cell, markdown, standard_error
+from benchmarks.common.simulation import simulate
 from p2pnode.figures import COLORS, figure_axes
 from p2pnode.simulations.result import Point
 from p2pnode.simulations.scenarios.groups import METHODS
@@ -84,24 +85,26 @@ def train(variant: str, rate: float, *, rounds: int, seed: int) -> Point:
         )
 
     keys = {"baseline": variant, "baseline_rounds": rounds, "baseline_lr_factors": 1}
-    result = p2pnode.simulate(
+    runs = simulate(
         make_task,
         nodes=NODES,
         alpha=0.3,
         steps=STEPS,
         seed=seed,
-        progress=False,
         test_samples=2000 if seed == TUNING_SEED else 10_000,
         **(keys if variant else {}),
     )
-    return result.runs["swarm"][0].series[-1]
+    return runs["swarm"].series[-1]
 
 
 def tune(variant: str, rounds: int) -> tuple[float, str, float]:
     """Return an accuracy, the variant, and a rate that is no worse than its half and its double."""
 
     def accuracy(rate: float) -> float:
-        return train(variant, rate, rounds=rounds, seed=TUNING_SEED).accuracy_mean
+        try:
+            return train(variant, rate, rounds=rounds, seed=TUNING_SEED).accuracy_mean
+        except RuntimeError:  # It has diverged, and a warning says so.
+            return 0.0
 
     rate = FIRST_RATE
     for factor in (2, 0.5):
@@ -130,7 +133,12 @@ MEASUREMENTS = [Measurement(name="methods/all", run=measure, minutes=2.5)]
 def table(results: Mapping[str, Runs]) -> str:
     """Return the points of the figure."""
     rows = [
-        [method, str(runs[0]["rounds"] or ""), cell(runs, "accuracy"), cell(runs, "sent_mb", 2)]
+        [
+            method,
+            str(runs[0]["rounds"] or ""),
+            cell(runs, "accuracy"),
+            cell(runs, "sent_mb", digits=2),
+        ]
         for method in VARIANTS
         for runs in _points(results, method)
     ]

@@ -11,6 +11,9 @@ benchmarks/README.md for the setup. The exit status is 1 if a run fails.
 from __future__ import annotations
 
 import argparse
+import shutil
+import sys
+import time
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
@@ -23,6 +26,8 @@ from benchmarks.common.jobs import WORKERS, Job, Measurement, expected_minutes, 
 from benchmarks.page import rendering
 from benchmarks.rivals import tuned
 from benchmarks.store import Code, Store
+
+TO_CONTINUE = "to measure what is missing, repeat the command without --restart or --again"
 
 
 def plan(measurements: Sequence[Measurement], *, seeds_max: int | None = None) -> list[Job]:
@@ -50,7 +55,7 @@ def measure(
     with closing(run_jobs(jobs, workers=workers)) as results:
         for result in results:
             job = result.job
-            if Code.read(checkout).product != code.product:
+            if Code.read(checkout, instruments=()).product != code.product:
                 raise BenchmarkError(
                     f"the product has changed while {job} ran",
                     f"return to {code.commit}, and run this command again",
@@ -83,22 +88,37 @@ def _release(jobs: Sequence[Job], options: argparse.Namespace) -> None:
     if not Path(p2pnode.__file__).resolve().is_relative_to(ROOT / "p2pnode"):
         raise BenchmarkError(f"p2pnode comes from {p2pnode.__file__}", f"run this in {ROOT}")
     code = Code.read(ROOT)
-    if not options.restart:
-        store = Store(RELEASE)
-        store.check(code)
-        jobs = jobs if options.again else missing(jobs, store)
-    if any(job.measurement in tuned.MEASUREMENTS for job in jobs):
-        tuned.prepare()  # The race runs last, and must not fail for its setup after hours.
+    if not jobs:
+        raise BenchmarkError("the selection is not published", "give its rows `seeds`, and commit")
     if options.restart:
+        _back_up()
         RELEASE.unlink(missing_ok=True)
     store = Store(RELEASE)
-    failed = measure(jobs, store, workers=options.workers)
+    store.check(code)
+    if options.again:
+        _back_up()
+        store.discard({job.measurement.name for job in jobs})
+    jobs = missing(jobs, store)
+    if any(job.measurement in tuned.MEASUREMENTS for job in jobs):
+        tuned.prepare()  # The race runs last, and must not fail for its setup after hours.
+    try:
+        failed = measure(jobs, store, workers=options.workers)
+    except KeyboardInterrupt:
+        print(f"\nruns stored: {len(store.results)}\n  hint: {TO_CONTINUE}", file=sys.stderr)
+        raise
     rendering.write(store)
     if failed:
         raise BenchmarkError(
             f"these runs have failed: {'; '.join(map(str, failed))}",
-            "fix the errors above, and run `release` without --restart to repeat only these runs",
+            "fix the errors above",
+            TO_CONTINUE,
         )
+
+
+def _back_up() -> None:
+    if RELEASE.exists():
+        copy = shutil.copy(RELEASE, CACHE / time.strftime("release-%Y%m%d-%H%M%S.jsonl"))
+        print(f"discarding stored results; {copy} keeps a copy", file=sys.stderr)
 
 
 def _print_list(selected: Sequence[Measurement], jobs: Sequence[Job], store: Store) -> None:
@@ -108,6 +128,10 @@ def _print_list(selected: Sequence[Measurement], jobs: Sequence[Job], store: Sto
         print(f"{each.name:<40} {each.minutes:>5.1f} min per seed   {state}")
     left = expected_minutes(missing(jobs, store))
     print(f"about {expected_minutes(jobs):.0f} min on {WORKERS} cores; {left:.0f} min are left")
+    try:
+        store.check(Code.read(ROOT, instruments=()))
+    except BenchmarkError as error:
+        print(f"note: {error}")
 
 
 def _parse() -> argparse.Namespace:

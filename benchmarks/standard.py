@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-import p2pnode
 from benchmarks.common.jobs import Measurement
 from benchmarks.common.records import Record, Runs, cell, markdown
+from benchmarks.common.simulation import simulate
 from p2pnode.simulations.scenarios.loading import read_file
 
 METHODS = {"p2pnode": "", "FedAvg": "fedavg"}
@@ -18,10 +18,8 @@ def measure(scenario: str, keys: Record, seed: int) -> Record:
     figures = {}
     for method, baseline in METHODS.items():
         arms = {method: keys | {"baseline": baseline}}
-        result = p2pnode.simulate(scenario=scenario, arms=arms, seed=seed, progress=False)
-        if not result.ok:
-            raise RuntimeError(result.failures[0])
-        end = result.runs[method][0].series[-1]
+        runs = simulate(scenario=scenario, arms=arms, seed=seed)
+        end = runs[method].series[-1]
         figures[f"{method}, %"] = round(100 * end.accuracy_min, 2)
         figures[f"{method}, MB in all"] = round(end.bytes / 1e6, 1)
     return figures

@@ -7,6 +7,7 @@ import json
 import os
 import platform
 import subprocess
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -16,9 +17,10 @@ from benchmarks import BenchmarkError
 from benchmarks.common.records import Record
 from p2pnode.storage.durable import write_atomically
 
-PRODUCT = ("p2pnode", "protocols", "cli", "simulations", "constraints.txt")
+PINS = ("constraints.txt", ".ci/requirements-frameworks.txt")
+PRODUCT = ("p2pnode", "protocols", "cli", "simulations", *PINS)
 # What a figure may also depend on. It must be committed, but may change between two runs.
-INSTRUMENTS = ("benchmarks/*.py", "tests/virtual", "tests/support")
+INSTRUMENTS = ("benchmarks/*.py", "benchmarks/*.txt", "tests/virtual", "tests/support")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,9 +31,9 @@ class Code:
     product: str
 
     @classmethod
-    def read(cls, checkout: Path) -> Self:
-        """Raises `BenchmarkError` unless all code is committed."""
-        if changes := git(checkout, "status", "--porcelain", "--", *PRODUCT, *INSTRUMENTS):
+    def read(cls, checkout: Path, *, instruments: Sequence[str] = INSTRUMENTS) -> Self:
+        """Return the current state. Raises `BenchmarkError` unless all code is committed."""
+        if changes := git(checkout, "status", "--porcelain", "--", *PRODUCT, *instruments):
             raise BenchmarkError(
                 f"published figures must come from committed code, but these differ:\n{changes}",
                 "commit them",
@@ -84,7 +86,7 @@ class Store:
             )
 
     def add(self, name: str, seed: int, figures: Record, *, code: Code, seconds: float) -> None:
-        """Store a run, in place of an earlier one with this seed. Raises like `check`."""
+        """Store a run. Raises like `check`."""
         self.check(code)
         result = Result(
             name=name,
@@ -95,15 +97,22 @@ class Store:
             seconds=round(seconds),
             figures=figures,
         )
-        others = [each for each in self.results if (each.name, each.seed) != (name, seed)]
-        self.results = [*others, result]
-        lines = [f"{json.dumps(asdict(each))}\n".encode() for each in self.results]
-        self._path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomically(self._path, lines)
+        self.results.append(result)
+        self._write()
+
+    def discard(self, names: Collection[str]) -> None:
+        """Remove all seeds of some measurements."""
+        self.results = [each for each in self.results if each.name not in names]
+        self._write()
 
     def runs(self, name: str) -> dict[int, Record]:
         """Return the figures of a measurement by seed."""
         return {each.seed: each.figures for each in self.results if each.name == name}
+
+    def _write(self) -> None:
+        lines = [f"{json.dumps(asdict(each))}\n".encode() for each in self.results]
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(self._path, lines)
 
     def _parse(self, line: str, number: int) -> Result:
         try:

@@ -28,7 +28,6 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # The benchmark pages name earlier commits.
           persist-credentials: false
 
       - uses: actions/setup-python@v6

@@ -14,7 +14,7 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
 
@@ -24,6 +24,8 @@ from benchmarks.common.processes import signal_tree
 from benchmarks.common.records import Record
 
 WORKERS = 2
+# A job hangs if it takes this many times as long as expected, counting at least a minute.
+HANG_FACTOR = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,7 +127,9 @@ class _Worker:
             figures = self.connection.recv()
         except EOFError:
             self._process.join()
-            _report(f"the process of {self.job} has died with status {self._process.exitcode}")
+            status = self._process.exitcode
+            cause = "hangs" if status == -signal.SIGALRM else f"has died with status {status}"
+            _report(f"the process of {self.job} {cause}")
             figures = None
         self.kill()
         return Finished(job=self.job, figures=figures, seconds=time.monotonic() - self._started_at)
@@ -133,11 +137,17 @@ class _Worker:
     def kill(self) -> None:
         if self._process.is_alive():
             signal_tree(self._process.pid, signal.SIGKILL)
+        with suppress(ProcessLookupError, PermissionError):  # The orphans of a dead job.
+            os.killpg(self._process.pid, signal.SIGKILL)
         self._process.join()
         self.connection.close()
 
     def _run(self, sender: Connection) -> None:
-        signal.signal(signal.SIGINT, lambda *_: None)  # On Ctrl-C, the parent kills this job.
+        os.setsid()  # On Ctrl-C, the parent kills this job.
+        os.register_at_fork(after_in_child=sender.close)  # A child would hide this job's death.
+        for number in (signal.SIGALRM, signal.SIGTERM):
+            signal.signal(number, signal.SIG_DFL)
+        signal.alarm(round(60 * HANG_FACTOR * max(1, self.job.measurement.minutes)))
         if self.core is not None:
             os.sched_setaffinity(0, {self.core})
         torch.set_num_threads(1)

@@ -17,7 +17,6 @@ from itertools import product
 
 import torch
 
-from benchmarks.common import data
 from benchmarks.rivals import tuned
 from benchmarks.rivals.race import race
 from benchmarks.rivals.settings import TARGETS, VARIANTS, Run
@@ -52,7 +51,6 @@ def main() -> None:
     options = parse_arguments()
     tuned.prepare()
     torch.set_num_threads(1)
-    data.fashion_mnist()  # It may need a download, and a race leaves this process offline.
     grid = product(options.data, options.variant, options.rate, options.interval, options.seeds)
     for division, variant, rate, interval, seed in grid:
         run = Run(

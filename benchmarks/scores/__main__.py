@@ -3,7 +3,7 @@
     python -m benchmarks scores [NAME...]
     python -m benchmarks scores --update      after an intended change
 
-The exit status is 1 if a figure has changed, for better or for worse.
+The exit status is 1 if a figure has left its margin, for better or for worse.
 """
 
 from __future__ import annotations
@@ -54,8 +54,10 @@ def main() -> None:
             f"these scores have changed: {'; '.join(changed)}",
             "if that is intended, run `python -m benchmarks scores --update`, and state the cause "
             "in the commit message",
-            "to judge the change on several seeds, use `python -m benchmarks measure`",
+            "to evaluate the change on several seeds, use `python -m benchmarks measure`",
         )
+    else:
+        print("passed: all figures are within the margins of benchmarks/scores/references.py")
 
 
 def _parse() -> argparse.Namespace:

@@ -11,15 +11,15 @@ from functools import partial
 
 from torch.optim import SGD, Adam
 
-import p2pnode
 from benchmarks.common.data import small_digits
 from benchmarks.common.records import Record
+from benchmarks.common.simulation import simulate
 from benchmarks.workloads import models, recipe, sites
 from benchmarks.workloads.launcher import Launch
 from benchmarks.workloads.recipe import Recipe
 from benchmarks.workloads.sites import Split
 from benchmarks.workloads.study import restart
-from benchmarks.workloads.workload import Links, Workload
+from benchmarks.workloads.workload import RESNET18_PARAMETERS, Links, Workload
 
 WITH_ADAM = Recipe(
     model=partial(models.mlp, side=8),
@@ -47,12 +47,8 @@ def _scripts(seed: int, **workload: object) -> Record:
 
 def _daemons(seed: int, **keys: object) -> Record:
     nodes = 4
-    result = p2pnode.simulate(
-        "digits", nodes=nodes, alpha=0.5, fidelity="faithful", seed=seed, progress=False, **keys
-    )
-    if not result.ok:
-        raise RuntimeError(result.failures[0])
-    end = result.runs["swarm"][0].series[-1]
+    runs = simulate("digits", nodes=nodes, alpha=0.5, fidelity="faithful", seed=seed, **keys)
+    end = runs["swarm"].series[-1]
     return {
         "accuracy": round(100 * end.accuracy_min, 4),
         "loss": round(max(node.score.loss for node in end.nodes), 4),
@@ -80,7 +76,7 @@ RUNS: dict[str, Callable[[int], Record]] = {
         _scripts,
         recipe=WITH_SGD,
         sites=SKEWED,
-        links=Links(mbit=(50, 50, 5), parameters=11_200_000),
+        links=Links(mbit=(50, 50, 5), parameters=RESNET18_PARAMETERS),
     ),
     "restart": partial(_scripts, recipe=WITH_ADAM, sites=SKEWED, story=restart(at=0.5, down_s=5)),
     "open-ended": partial(

@@ -22,7 +22,7 @@ import torch
 from benchmarks.common.data import provided
 from benchmarks.common.jobs import Measurement
 from benchmarks.common.records import Runs, format_mean, markdown
-from benchmarks.tables.runner import in_directory, in_fork, train_together
+from benchmarks.tables.runner import in_directory, train_together
 from p2pnode.recipes.files import read_table
 from p2pnode.recipes.result import read_result
 
@@ -31,8 +31,6 @@ COLUMNS = "age sex cp trestbps chol fbs restecg thalach exang oldpeak"
 LABEL = "outcome"
 CHEST_PAIN = {1: "typical", 2: "atypical", 3: "non-anginal", 4: "asymptomatic"}
 RESTING_ECG = {0: "normal", 1: "st-t", 2: "hypertrophy"}
-# The published seeds. In "slow", Cleveland, which has the most rows, runs a third of the time.
-SCHEDULES = {"together": (1, 2, 3), "pooled": (1, 2, 3), "slow": ()}
 
 Row = list[object]
 
@@ -60,7 +58,7 @@ def write_csv(path: Path, rows: Sequence[Row]) -> Path:
     return path
 
 
-def score(result: Path, tests: Sequence[Path], shared: bool = False) -> list[int]:
+def score(result: Path, tests: Sequence[Path], *, shared: bool = False) -> list[int]:
     """Return the number of correct predictions for each file."""
     description, model = read_result(result, shared=shared)
     correct = []
@@ -72,12 +70,12 @@ def score(result: Path, tests: Sequence[Path], shared: bool = False) -> list[int
     return correct
 
 
-def run(schedule: str, seed: int, directory: Path) -> dict[str, Any]:
-    """Run a schedule in an empty directory, and return its figures."""
+def run(case: str, seed: int, directory: Path) -> dict[str, Any]:
+    """Run a case in an empty directory, and return its figures."""
     sites = {name: read_site(name) for name in SITES}
     tests = [write_csv(directory / f"{name}-test.csv", test) for name, (_, test) in sites.items()]
     rows = {name: training for name, (training, _) in sites.items()}
-    if schedule == "pooled":
+    if case == "pooled":
         rows = {"all": [row for training in rows.values() for row in training]}
     started = time.monotonic()
     documents = train_together(
@@ -85,30 +83,27 @@ def run(schedule: str, seed: int, directory: Path) -> dict[str, Any]:
         directory,
         creator_flags=["--label", LABEL],
         flags=["--seed", str(seed)],
-        slow="cleveland" if schedule == "slow" else None,
     )
     wall_s = round(time.monotonic() - started)
     results = [directory / f"{name}-model" for name in documents]
     figures = {
         "rows": [len(test) for _, test in sites.values()],
-        "correct": in_fork(score, results[0], tests, True),
+        "correct": score(results[0], tests, shared=True),
         "rounds": max(document["rounds"] for document in documents.values()),
         "wall_s": wall_s,
     }
-    if schedule == "together":
-        figures["alone"] = [in_fork(score, result / "alone", tests) for result in results]
+    if case == "together":
+        figures["alone"] = [score(result / "alone", tests) for result in results]
         figures["final"] = [
-            in_fork(score, result, [test])[0] for result, test in zip(results, tests, strict=True)
+            score(result, [test])[0] for result, test in zip(results, tests, strict=True)
         ]
         figures["verdicts"] = [document["comparison"]["verdict"] for document in documents.values()]
     return figures
 
 
 MEASUREMENTS = [
-    Measurement(
-        name=f"hospitals/{name}", run=partial(in_directory, run, name), seeds=seeds, minutes=0.7
-    )
-    for name, seeds in SCHEDULES.items()
+    Measurement(name=f"hospitals/{name}", run=partial(in_directory, run, name), minutes=0.7)
+    for name in ("together", "pooled")
 ]
 
 
@@ -121,8 +116,8 @@ def table(results: Mapping[str, Runs]) -> str:
         groups["alone, at its own hospital"].append(own)
         groups["alone, mean of the four models"].append(list(map(fmean, zip(*alone, strict=True))))
         groups["together and blended, at its own hospital"].append(result["final"])
-    for schedule, runs in results.items():
-        groups[schedule] = [result["correct"] for result in runs]
+    for name, runs in results.items():
+        groups[name] = [result["correct"] for result in runs]
     sizes = next(iter(results.values()))[0]["rows"]
     rows = []
     for name, counts in groups.items():

@@ -26,7 +26,7 @@ import p2pnode.recipes.local_table
 from benchmarks.common.data import provided
 from benchmarks.common.jobs import Measurement
 from benchmarks.common.records import Runs, cell, cpu_seconds, format_mean, markdown
-from benchmarks.tables.runner import in_directory, in_fork, train_together
+from benchmarks.tables.runner import in_directory, train_together
 
 FEW_ROWS = 400
 METRICS = {
@@ -59,9 +59,9 @@ TABLES = {
 }
 
 
-def write_sites(schedule: str, seed: int, directory: Path) -> list[str]:
+def write_sites(case: str, seed: int, directory: Path) -> list[str]:
     """Write SITE.csv and SITE.test.csv, and return the sites, largest first."""
-    name, _, limit = schedule.partition("-")
+    name, _, limit = case.partition("-")
     path = provided(f"tables/{name}.csv.gz")
     rows = pd.read_csv(path, dtype=str, keep_default_na=False)
     rows = rows[rows[TABLES[name].label] != "NA"].drop(columns=list(TABLES[name].leaks))
@@ -141,10 +141,10 @@ def score(workload: Workload, sites: list[str], directory: Path) -> dict[str, An
     return means | {"worse": worse, "by_site": by_site}
 
 
-def run(schedule: str, seed: int, directory: Path) -> dict[str, Any]:
-    """Run a schedule in an empty directory, and return its figures."""
-    workload = TABLES[schedule.partition("-")[0]]
-    sites = in_fork(write_sites, schedule, seed, directory)
+def run(case: str, seed: int, directory: Path) -> dict[str, Any]:
+    """Run a case in an empty directory, and return its figures."""
+    workload = TABLES[case.partition("-")[0]]
+    sites = write_sites(case, seed, directory)
     cpu_before = cpu_seconds()
     documents = train_together(
         {site: directory / f"{site}.csv" for site in sites},
@@ -159,12 +159,12 @@ def run(schedule: str, seed: int, directory: Path) -> dict[str, Any]:
         "rounds": documents[sites[0]]["rounds"],
         "verdicts": [document["comparison"]["verdict"] for document in documents.values()],
     }
-    return costs | in_fork(score, workload, sites, directory)
+    return costs | score(workload, sites, directory)
 
 
-def _measurement(schedule: str, *, seeds: Sequence[int], minutes: float) -> Measurement:
-    measure = partial(in_directory, run, schedule)
-    return Measurement(name=f"tables/{schedule}", run=measure, seeds=seeds, minutes=minutes)
+def _measurement(case: str, *, seeds: Sequence[int], minutes: float) -> Measurement:
+    measure = partial(in_directory, run, case)
+    return Measurement(name=f"tables/{case}", run=measure, seeds=seeds, minutes=minutes)
 
 
 MEASUREMENTS = [
@@ -176,11 +176,11 @@ MEASUREMENTS = [
 def table(results: Mapping[str, Runs]) -> str:
     """Return each model's score. The gain over training alone is paired."""
     rows = []
-    for schedule, runs in results.items():
+    for case, runs in results.items():
         digits = 3 if runs[0]["together"] < 1 else 1
         worse = [sum(each["worse"][name] for each in runs) for name in ("boosting", "alone")]
         row = [
-            f"{schedule}, {TABLES[schedule.partition('-')[0]].metric}",
+            f"{case}, {TABLES[case.partition('-')[0]].metric}",
             *(cell(runs, name, digits) for name in MODELS),
             format_mean((each["together"] - each["alone"] for each in runs), digits=digits),
             f"{worse[0]}, {worse[1]} of {sum(len(each['verdicts']) for each in runs)}",

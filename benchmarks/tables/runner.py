@@ -1,7 +1,7 @@
 """Run the real `p2pnode train` for several members over loopback, each in a forked process.
 
 The forks inherit this process's imports, which would otherwise take most of a run's CPU time. Don't
-compute with torch before forking, because its threads don't survive that; use `in_fork`.
+compute with torch before forking, because its threads don't survive that.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from benchmarks.common.processes import redirect_output
 LOOPBACK = ("listen=/ip4/127.0.0.1/tcp/0", "mdns=false", "upnp=false")
 RUN_S_MAX = 7200.0
 TICK_S = 0.1
-SLOWDOWN = 3
 
 T = TypeVar("T")
 
@@ -71,30 +70,19 @@ class ForkedCommand:
         return self.find_line(beginning) or ""
 
 
-def wait_until(is_done: Callable[[], bool], slow: ForkedCommand | None = None) -> None:
-    """Poll `is_done`. Meanwhile, `slow` runs only a third of the time."""
+def wait_until(is_done: Callable[[], bool]) -> None:
+    """Poll `is_done`."""
     deadline = time.monotonic() + RUN_S_MAX
     while not is_done():
         if time.monotonic() > deadline:
             raise TimeoutError(f"the run took more than {RUN_S_MAX:.0f} s")
-        if slow is not None:
-            slow.send(signal.SIGSTOP)
-        time.sleep(TICK_S * (SLOWDOWN - 1))
-        if slow is not None:
-            slow.send(signal.SIGCONT)
         time.sleep(TICK_S)
 
 
-def in_fork(function: Callable[..., T], *arguments: object) -> T:
-    """Return the result of a call in a forked process."""
-    with multiprocessing.get_context("fork").Pool(1) as pool:
-        return pool.apply(function, arguments)
-
-
-def in_directory(run: Callable[[str, int, Path], T], schedule: str, seed: int) -> T:
+def in_directory(run: Callable[[str, int, Path], T], case: str, seed: int) -> T:
     """Return the result of a run in a temporary directory."""
     with tempfile.TemporaryDirectory() as directory:
-        return run(schedule, seed, Path(directory))
+        return run(case, seed, Path(directory))
 
 
 @contextmanager
@@ -104,7 +92,6 @@ def _running() -> Iterator[list[ForkedCommand]]:
         yield commands
     finally:
         for command in commands:
-            command.send(signal.SIGCONT)
             command.send(signal.SIGINT)
         for command in commands:
             command.process.join()
@@ -116,7 +103,6 @@ def train_together(
     *,
     creator_flags: Sequence[str] = (),
     flags: Sequence[str] = (),
-    slow: str | None = None,
 ) -> dict[str, dict[str, Any]]:
     """Run the command for each member until all have exited.
 
@@ -125,7 +111,6 @@ def train_together(
         directory: Gets the transcripts `NAME.log` and the results `NAME-model`.
         creator_flags: Flags for the creator, such as `--label`.
         flags: Flags for every member, such as `--seed`.
-        slow: A member whose process runs only a third of the time.
 
     Returns:
         The JSON document that each member has printed, by name.
@@ -147,7 +132,7 @@ def train_together(
         for name in guests:
             invitation = first.wait_for_line("p2pnode train ").split()[2]
             members[name] = start(name, invitation)
-        wait_until(lambda: _have_exited(commands), members.get(slow or ""))
+        wait_until(lambda: _have_exited(commands))
     documents = {name: _read_document(member.log) for name, member in members.items()}
     digests = {name: document["digest"] for name, document in documents.items()}
     if len(set(digests.values())) > 1:

@@ -1,6 +1,8 @@
 """The baselines are what their names say, and their cache notices every change."""
 
 import importlib
+import math
+import sys
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -90,11 +92,19 @@ def test_cache_notices_a_changed_constant_beside_a_function(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.syspath_prepend(tmp_path)
-    for value in (1.0, 22.0):
-        (tmp_path / "edited.py").write_text(f"VALUE = {value}\ndef score(): return VALUE\n")
-        module = importlib.reload(importlib.import_module("edited"))
-        cache._read.cache_clear()  # As in a new process.
-        assert cache.cached(module.score) == value
+    monkeypatch.delitem(sys.modules, "edited", raising=False)
+    path = tmp_path / "edited.py"
+    path.write_text("VALUE = 1.0\ndef score(): return VALUE\n")
+    module = importlib.import_module("edited")
+    monkeypatch.setattr(cache, "STARTED_AT", math.inf)
+    assert cache.cached(module.score) == 1
+
+    # A program that began before the edit still runs the old code, and a later one the new.
+    path.write_text("VALUE = 22.0\ndef score(): return VALUE\n")
+    monkeypatch.setattr(cache, "STARTED_AT", 0.0)
+    assert cache.cached(module.score) == 1
+    monkeypatch.setattr(cache, "STARTED_AT", math.inf)
+    assert cache.cached(importlib.reload(module).score) == 22
 
 
 def test_cache_tells_lambdas_and_closures_apart() -> None:

@@ -88,6 +88,20 @@ def test_refuses_a_file_that_mixes_products(checkout: Path) -> None:
         stored(checkout)
 
 
+def test_a_dead_job_is_noticed_and_leaves_no_process() -> None:
+    def run(seed: int) -> None:
+        if os.fork() == 0:
+            signal.pause()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    reader, writer = os.pipe()
+    [finished] = run_jobs([Job(Measurement(name="row", run=run, minutes=1), seed=1)])
+    os.close(writer)
+    assert finished.figures is None
+    with open(reader, "rb") as pipe:
+        assert pipe.read() == b""  # The orphan has inherited `writer`.
+
+
 def test_a_timing_overlaps_no_other_run() -> None:
     def run(seed: int) -> Record:
         began = time.clock_gettime(time.CLOCK_MONOTONIC)

@@ -12,16 +12,18 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from types import FunctionType
 
+import psutil
 import torch
 from torch import Tensor
 
 from benchmarks import CACHE, ROOT
 
 DIRECTORY = CACHE / "baselines"
+STARTED_AT = psutil.Process().create_time()
 # They state the versions of the libraries that models use.
 PINS = (ROOT / "constraints.txt", ROOT / ".ci" / "requirements-frameworks.txt")
 
@@ -49,7 +51,9 @@ def _contents(value: object) -> Iterator[bytes]:
         case None | int() | float() | str():
             yield repr(value).encode()
         case Path():
-            yield _read(value)
+            yield value.read_bytes()
+            if value.stat().st_mtime > STARTED_AT:  # This program may have imported other code.
+                yield repr(STARTED_AT).encode()
         case Tensor():
             yield f"{value.dtype} {value.shape}".encode()
             yield value.numpy(force=True).tobytes()
@@ -73,8 +77,3 @@ def _contents(value: object) -> Iterator[bytes]:
             yield from _contents([type(value), values])
         case _:
             raise TypeError(f"can't cache by {value!r}; expected a function, a class or plain data")
-
-
-@cache
-def _read(path: Path) -> bytes:
-    return path.read_bytes()

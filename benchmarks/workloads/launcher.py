@@ -169,7 +169,7 @@ class Launch:
             "dropped_rounds": sum(each.dropped_rounds for each in endings),
             "warnings": list(filter(_is_warning, study.printed)),
         }
-        if self._workload.story is calm:
+        if self._workload.story is calm and self._workload.script != "open_ended":
             figures |= time_figures([each.clock for each in endings])
         return figures
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Self
-
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import interpolate, max_pool2d
@@ -120,18 +118,13 @@ class UNet(nn.Module):
 
 
 class PretrainedResNet(nn.Module):
-    """The first three blocks of an ImageNet ResNet-18, with a new head, for 24 x 24 images.
+    """The first three blocks of an ImageNet ResNet-18, with a new head, for 24 x 24 images."""
 
-    Args:
-        keeps_statistics: Whether BatchNorm always stays in evaluation mode.
-    """
-
-    def __init__(self, *, keeps_statistics: bool = False) -> None:
+    def __init__(self) -> None:
         from huggingface_hub import hf_hub_download
         from safetensors.torch import load_file
 
         super().__init__()
-        self._keeps_statistics = keeps_statistics
         self.conv1 = nn.Conv2d(3, 64, kernel_size=7, stride=2, padding=3, bias=False)
         self.bn1 = nn.BatchNorm2d(64)
         self.layer1 = nn.Sequential(_BasicBlock(64, 64), _BasicBlock(64, 64))
@@ -139,9 +132,6 @@ class PretrainedResNet(nn.Module):
         weights = load_file(hf_hub_download("timm/resnet18.a1_in1k", "model.safetensors"))
         self.load_state_dict({name: weights[name] for name in self.state_dict()})
         self.head = nn.Linear(128 * 3 * 3, CLASSES)
-
-    def train(self, mode: bool = True) -> Self:
-        return super().train(mode and not self._keeps_statistics)  # It has no dropout.
 
     def forward(self, images: Tensor) -> Tensor:
         hidden = self.bn1(self.conv1(images.expand(-1, 3, -1, -1))).relu()

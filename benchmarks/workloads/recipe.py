@@ -151,6 +151,7 @@ class Recipe:
         """Train with a new optimizer from step `first` to the end, and yield each step's loss."""
         plan = self.plan(data)
         train_step = self.make_train_step(model, plan=plan, first=first)
+        model.train()  # A pretrained part may have been loaded in evaluation mode.
         batches = chain.from_iterable(repeat(self.loader(data, seed=seed)))
         for batch in islice(batches, first, plan):
             if not model.training:
@@ -161,7 +162,6 @@ class Recipe:
         self, model: nn.Module, *, plan: int, first: int = 0
     ) -> Callable[[Sequence[Tensor]], Tensor]:
         """Return a function that trains on a batch and returns its loss, with a new optimizer."""
-        model.train()
         optimizer = self.optimizer(model.parameters())
         scheduler = LambdaLR(optimizer, lambda step: self._rate_factor(first + step, plan))
 

@@ -22,7 +22,7 @@ TIMES = {
     "join_s": ("`join`, s", 1),
     "close_s": ("`close`, s", 1),
 }
-LOSS_MIN = 0.5  # Points. A smaller shortfall from a baseline is not remarked on.
+SHORTFALL_MIN = 0.5  # Points. A smaller shortfall from a baseline is not remarked on.
 
 
 def score_table(results: Mapping[str, Runs]) -> str:
@@ -30,11 +30,11 @@ def score_table(results: Mapping[str, Runs]) -> str:
     rows = []
     for name, runs in results.items():
         title = f"`{name}`: {runs[0]['title']}"
-        remarks = "; ".join([*_losses(runs), *_incidents(runs)])
+        remarks = "; ".join([*_shortfalls(runs), *_incidents(runs)])
         rows.append([title, *_scores(runs), cell(runs, "total_ratio", digits=2), remarks])
         if changed := [run["new_data"] for run in runs if "new_data" in run]:
             title = f"`{name}`: the same files, **on the new data**"
-            rows.append([title, *_scores(changed), "", "; ".join(_losses(changed))])
+            rows.append([title, *_scores(changed), "", "; ".join(_shortfalls(changed))])
     return markdown(["workload", *SCORES.values(), "time, ×", "remarks"], rows)
 
 
@@ -55,10 +55,10 @@ def _scores(runs: Runs) -> list[str]:
     return [cell(runs, figure) for figure in SCORES]
 
 
-def _losses(runs: Runs) -> Iterator[str]:
+def _shortfalls(runs: Runs) -> Iterator[str]:
     for rival in ("best_alone", "fedavg"):
         shortfall = fmean(run[rival] - run["worst_file"] for run in runs)
-        if not shortfall < LOSS_MIN:  # NaN is a loss too.
+        if not shortfall < SHORTFALL_MIN:  # NaN counts too.
             yield f"**below {SCORES[rival]}**"
 
 

@@ -11,6 +11,7 @@ from benchmarks.workloads.recipe import Recipe
 from benchmarks.workloads.sites import Sites
 from benchmarks.workloads.study import Story, calm
 
+RESNET18_PARAMETERS = 11_200_000
 UNEQUAL_MACHINES = (1.0, 2.0, 1.0, 1.5)
 # These frameworks keep their state per process, so that several members can't share one.
 FRAMEWORK_SCRIPTS = ("lightning_module", "hf_trainer")

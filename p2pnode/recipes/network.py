@@ -20,7 +20,7 @@ from torch.nn.functional import dropout, embedding
 
 from p2pnode.recipes.columns import CategoricalColumn, Column, NumericColumn
 
-# These were chosen together, on other splits of the tables of `python -m benchmarks tables`.
+# These were chosen together, on other splits of the tables in benchmarks/tables/.
 WIDTH = 128
 WAVES = 16  # Per number.
 ALL_WAVES_MAX = 1024  # A wide table gets fewer per number.

@@ -116,14 +116,6 @@ WORKLOADS = {
         step_s=0.14,
         minutes=3,
     ),
-    "pretrained-eval": _workload(
-        title="`pretrained` with BatchNorm in evaluation mode",
-        recipe=replace(PRETRAINED, model=partial(models.PretrainedResNet, keeps_statistics=True)),
-        sites=sites.skewed_photos,
-        step_s=0.14,
-        seeds=[],
-        minutes=3,
-    ),
     "minilm": _workload(
         title="two layers of MiniLM, film reviews that are 81%, 19% and 10% positive",
         recipe=Recipe(

@@ -233,7 +233,7 @@ UNCAUGHT = {
         story=_data_become(_wrong_labels),
     ),
     "negated": _mistake(
-        title="negated gradients in one of four",
+        title="negated gradients in one of four; no site checks its own rounds",
         story=_optimizer_gets(maximize=True),
         patches=NO_STRIDE_RULE,  # An attacker would not check itself.
     ),

@@ -9,7 +9,7 @@ from torch.optim import SGD, AdamW
 
 from benchmarks.workloads import models, recipe, sites
 from benchmarks.workloads.recipe import Recipe
-from benchmarks.workloads.workload import Links, Workload
+from benchmarks.workloads.workload import RESNET18_PARAMETERS, Links, Workload
 
 IMAGES = Recipe(
     model=models.mlp,
@@ -29,7 +29,7 @@ _workload = partial(
     sites=partial(sites.skewed_images, count=24_000),
     step_s=0.015,
     slowness=[1.0],
-    links=Links(parameters=11_200_000),
+    links=Links(parameters=RESNET18_PARAMETERS),
     fedavg_rounds="same bytes",
     minutes=1,
 )
@@ -40,7 +40,7 @@ WORKLOADS = {
     ),
     "skewed": _workload(title="label skew, about 1,500 steps", recipe=IMAGES),
     "skewed-long": _workload(
-        title="label skew, about 10,000 steps",
+        title="label skew, 7,500 to 11,700 steps",
         recipe=replace(IMAGES, epochs=15),
         sites=partial(sites.skewed_images, count=48_000),
         minutes=4,
@@ -52,11 +52,11 @@ WORKLOADS = {
     "unequal-links": _workload(
         title="`skewed` with uplinks of 100, 50, 20 and 5 Mbit/s",
         recipe=IMAGES,
-        links=Links(mbit=(100, 50, 20, 5), parameters=11_200_000),
+        links=Links(mbit=(100, 50, 20, 5), parameters=RESNET18_PARAMETERS),
         seeds=[1],
     ),
     "sixteen": _workload(
-        title="sixteen sites, label skew, about 1,500 steps",
+        title="sixteen sites, label skew, about 1,000 steps",
         recipe=replace(IMAGES, epochs=6),
         sites=partial(sites.skewed_images, count=48_000, members=16),
         seeds=[1],

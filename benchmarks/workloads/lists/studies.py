@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from dataclasses import replace
 from functools import partial
 
@@ -14,12 +15,13 @@ from benchmarks.workloads.launcher import Preempted
 from benchmarks.workloads.member import Member, Start
 from benchmarks.workloads.recipe import Recipe
 from benchmarks.workloads.sites import Split
-from benchmarks.workloads.study import Study, calm, restart
+from benchmarks.workloads.study import Study, calm, one_site, restart
 from benchmarks.workloads.workload import Workload
 
 ANN, BOB, CAT = range(3)
 PATIENCE_S = 8.0  # Stands for the default of 300 s in a run of days.
 CRASHES = 5
+STALL_S = 40.0
 RESUMED = Start(resume_at="run")
 
 MLP = Recipe(
@@ -82,6 +84,10 @@ _with_quorum_of_two = partial(_workload, spare_members=1)
 
 WORKLOADS = {
     "calm": _workload(title="no fault"),
+    "stall": _workload(
+        title=f"one script stands still for {STALL_S:.0f} s at 30%",
+        story=one_site(Start(event=lambda *_: time.sleep(STALL_S), event_at=0.3)),
+    ),
     "reboot": _workload(
         title="one is down for twice the patience at 30%, and starts over",
         story=restart(at=0.3, down_s=2 * PATIENCE_S),

@@ -15,20 +15,20 @@ __all__ = ["SAVED", "load", "train"]
 
 POLL_S = 0.1
 SETTLE_S = 2.0  # For the last updates to arrive.
-# A site's progress after its steps.
-IS_IDLE = 2.0
-HAS_SAVED = 3.0
+# After its steps, a site reports these stages as progress beyond 1.
+IDLE_PROGRESS = 2.0
+SAVED_PROGRESS = 3.0
 
 
 def train(model: nn.Module, member: Member) -> None:
     """Train, and save before any member leaves, because leaving publishes one more update."""
     with member.join(model, steps=math.inf) as swarm:
         take_steps(swarm, member)
-        _wait_for_all(member, IS_IDLE)
+        _wait_for_all(member, IDLE_PROGRESS)
         time.sleep(SETTLE_S)
         with swarm.shared():
             save_file(model.state_dict(), member.directory / SAVED)
-        _wait_for_all(member, HAS_SAVED)
+        _wait_for_all(member, SAVED_PROGRESS)
         member.close(swarm)
 
 
