@@ -37,7 +37,7 @@ from tests.support.processes import (
     plain_daemon,
     running,
 )
-from tests.support.waiting import wait_for
+from tests.support.waiting import COME_S, wait_for
 
 pytestmark = pytest.mark.realtime
 
@@ -109,7 +109,7 @@ def test_invited_node_never_shows_the_secret(
                 shown[f"the environment of {pid}"] = of_process(pid, "environ")
         assert ("p2pnode1***" in shown[f"the command line of {process.pid}"]) == (way == "flag")
         process.terminate()
-        shown["the log"] = process.communicate(timeout=60)[1]
+        shown["the log"] = process.communicate(timeout=COME_S)[1]
     assert "is now a member" in shown["the log"]
     assert decode(startup["join"]).peer != decode(invitation).peer, "it is admitted at startup"
     for where, text in shown.items():
@@ -133,7 +133,9 @@ def test_invitation_is_printed_to_a_terminal_but_not_to_a_log(
             r"`p2pnode invite --data-dir \S+/bob` prints an invitation for others.*\n", line
         ), line
         process.terminate()
-        nothing_of(alice["join"], directory, "".join(process.communicate(timeout=60)), "the log")
+        nothing_of(
+            alice["join"], directory, "".join(process.communicate(timeout=COME_S)), "the log"
+        )
     ours, theirs = pty.openpty()
     words = [*P2PNODE_PLAIN, "run", "--set", "mode=models", *flags]
     with (
@@ -222,7 +224,7 @@ def test_a_config_file_with_an_invitation_is_private(tmp_path: Path) -> None:
     with running(
         "init", "--data-dir", config.parent, "--join", "-", told=f"\ufeff{encoded}\r\n"
     ) as process:
-        assert process.wait(30) == 0
+        assert process.wait(COME_S) == 0
     assert encoded in config.read_text()
     assert config.stat().st_mode & 0o777 == 0o600
 

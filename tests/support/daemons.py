@@ -19,7 +19,7 @@ from tests.support.processes import ROOT, descendants, environment, is_busy
 from tests.support.waiting import COME_S, wait_for
 
 TASK = f"{ROOT / 'tests' / 'support' / 'tasks.py'}:make_task"
-STOP_S = 15.0  # Idle time during a stop: less than the timeouts that a frozen peer would run into.
+STOP_IDLE_S_MAX = 15.0  # Less than the timeouts that a frozen peer would run into.
 POLL_S = 0.05
 
 CODE_FROM_DATA = "code from data"  # logged when the daemon executes code that came from data

@@ -19,7 +19,7 @@ from p2pnode.errors import ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.directory import SOCKET_FILE
-from tests.support.daemons import AUDIT, CODE_FROM_DATA, STOP_S, Daemon
+from tests.support.daemons import AUDIT, CODE_FROM_DATA, STOP_IDLE_S_MAX, Daemon
 from tests.support.daemons import start_daemon as start_daemon
 from tests.support.errors import raises
 from tests.support.processes import PLAIN, alive, state_of
@@ -59,7 +59,7 @@ def test_resumes_model_age_and_sequence_after_clean_stop(
     invitation = first.wait_ready()
     before = first.until(lambda s: s["steps"] >= 10)
     trainer = before["trainer"]["pid"]
-    assert first.end() < STOP_S
+    assert first.end() < STOP_IDLE_S_MAX
     assert first.process.returncode == 0
     assert not alive(trainer)
     assert not (first.directory / SOCKET_FILE).exists()
@@ -76,9 +76,9 @@ def test_resumes_model_age_and_sequence_after_clean_stop(
     assert after["sequence"] > before["sequence"]
     assert after["age"] >= after["steps"] >= before["steps"]
     other.until(lambda s: s["peers"] == 1)
-    assert second.end(signal.SIGINT) < STOP_S
+    assert second.end(signal.SIGINT) < STOP_IDLE_S_MAX
     assert second.process.returncode == 0
-    assert other.end(signal.SIGHUP) < STOP_S, "its terminal was closed"
+    assert other.end(signal.SIGHUP) < STOP_IDLE_S_MAX, "its terminal was closed"
     assert other.process.returncode == 0
 
 
@@ -114,14 +114,14 @@ def test_stop_interrupts_and_saves_long_round(
     steps = first.until(lambda s: s["steps"] >= 420)["steps"]
     wait_for((tmp_path / f"step-{steps}").exists, "a step of the next cycle")
     assert first.status()["steps"] == steps, "the next cycle isn't over"
-    assert first.end() < STOP_S
+    assert first.end() < STOP_IDLE_S_MAX
     task.write_text("import time\ndef step(): time.sleep(1)\n")
     log = first.log.read_text()
     assert not [line for line in log.splitlines() if "checkpoint" in line], "no checkpoint warnings"
     second = daemon("a", **settings)
     second.wait_ready()
     assert steps < second.status()["steps"] == second.status()["age"] < steps + 20
-    assert second.end() < STOP_S
+    assert second.end() < STOP_IDLE_S_MAX
 
 
 @pytest.mark.smoke
@@ -147,7 +147,7 @@ def test_two_daemons_learn_together(start_daemon: Callable[..., Daemon], mode: s
     a.end(signal.SIGKILL)
     before = b.until(lambda s: s["peers"] == 0)["steps"]
     b.until(lambda s: s["steps"] > before)  # It withholds their updates during a short outage.
-    assert b.end() < STOP_S
+    assert b.end() < STOP_IDLE_S_MAX
     assert b.process.returncode == 0
 
 
@@ -172,11 +172,11 @@ def test_three_daemons_continue_without_bootstrap_node(
     b.until(lambda s: s["merges"] > merges)
     c.process.send_signal(signal.SIGSTOP)
     try:
-        assert b.end() < STOP_S, "a peer that hangs delays no stop"
+        assert b.end() < STOP_IDLE_S_MAX, "a peer that hangs delays no stop"
         assert b.process.returncode == 0
     finally:
         c.process.send_signal(signal.SIGCONT)
-    assert c.end() < STOP_S
+    assert c.end() < STOP_IDLE_S_MAX
 
 
 @pytest.mark.long
@@ -189,7 +189,7 @@ def test_control_api_handles_and_validates_requests(
     """
     node = daemon("a")
     wait_for(lambda: any(node.directory.glob("runs/*/blobs")), "the blob directory")
-    assert node.end() < STOP_S
+    assert node.end() < STOP_IDLE_S_MAX
     assert node.process.returncode == 0, "nothing is left of it"
     node = daemon("a")
     wait_for(lambda: state_of(node.directory), "the control socket")

@@ -24,7 +24,7 @@ from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.storage.runs import read_runs
 from tests.support.commands import command
 from tests.support.core import identity
-from tests.support.daemons import STOP_S, TASK, Daemon
+from tests.support.daemons import STOP_IDLE_S_MAX, TASK, Daemon
 from tests.support.daemons import start_daemon as start_daemon
 from tests.support.forked_daemons import ForkedDaemon
 from tests.support.waiting import COME_S
@@ -117,8 +117,8 @@ def test_killed_daemon_recovers_entries_from_peer(
     )
     assert "learning" in command("resume", "--data-dir", last.directory).stderr
     last.until(lambda status: status["ledger"]["own_steps"] > steps)
-    assert last.end() < STOP_S
-    assert peer.end() < STOP_S
+    assert last.end() < STOP_IDLE_S_MAX
+    assert peer.end() < STOP_IDLE_S_MAX
 
 
 @pytest.mark.long

@@ -72,7 +72,6 @@ def test_no_period_hides_a_class_from_training_or_testing(tmp_path: Path, period
         assert {int(buffer.mirror.sample(slot)[1]) for slot in slots} == set(range(period))
 
 
-@pytest.mark.timeout(60)
 def test_a_huge_capacity_costs_nothing_until_it_is_used(tmp_path: Path) -> None:
     path = tmp_path / SAMPLES_FILE
     _, writer = open_ring(path, capacity=10**12)
