@@ -46,6 +46,11 @@ def did_you_mean(name: str, names: Iterable[str]) -> str:
     return f" (did you mean '{matches[0]}'?)" if matches else ""
 
 
+def with_hints(line: str, *hints: str) -> str:
+    """Return a message: what has happened, and then a line for each thing to do about it."""
+    return "\n  hint: ".join([line, *hints])
+
+
 def first_line(error: Exception) -> str:
     """Return the first line of an error's message, or the name of its type if it has none."""
     lines = str(error).strip().splitlines()
