@@ -121,7 +121,7 @@ class Member:
         def read_privacy(node: NodeProcess) -> bool:
             progress = node.read_progress()
             members = progress.members if progress else ()
-            callers = [member for member in members if member.plan and not member.is_daemon]
+            callers = [member for member in members if member.plan and member.makes_calls]
             return bool(callers) and all(member.is_private for member in callers)
 
         may_be = self.is_private and self.planned is not None

@@ -40,6 +40,7 @@ from p2pnode.loop.sessions.context import LoopContext
 from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify
+from p2pnode.protocols.api.phases import EndReason, Phase
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import are_equal
 from p2pnode.status.reach import invitation_document
@@ -210,9 +211,15 @@ def _catch_up(member: Member, node: NodeProcess) -> int:
         with suppress(P2PNodeError, TimeoutError):
             status = node.call(ReadStatus())
             is_resumed = member.started.is_resumed
-            trains = arguments.trains and pace.has_quorum and not pace.has_missed_end
+            trains = (
+                arguments.trains and pace.has_quorum and pace.end_reason is not EndReason.MISSED
+            )
             report_start(status, is_resumed=is_resumed, steps=steps, trains=trains)
-    if arguments.resume_step != "run" and steps < pace.first_step and not pace.has_missed_end:
+    if (
+        arguments.resume_step != "run"
+        and steps < pace.first_step
+        and pace.end_reason is not EndReason.MISSED
+    ):
         notify(describe_catching_up(steps, pace.first_step))
     return steps
 
@@ -228,8 +235,8 @@ def _find_first_step(member: Member, node: NodeProcess) -> int:
 
     def may_begin() -> bool:
         pace = node.pace
-        if pace.has_missed_end:
-            return pace.is_over
+        if pace.end_reason is EndReason.MISSED:
+            return pace.phase is Phase.OVER
         return pace.has_quorum or (stated is not None and stated < pace.first_step)
 
     report = ReportSteps(published if stated is None else stated, published, is_joining=True)
@@ -238,9 +245,13 @@ def _find_first_step(member: Member, node: NodeProcess) -> int:
     apply_arrived(node, member.waiting)
     pace = node.pace
     if stated is None:
-        return arguments.plan if pace.has_missed_end else max(pace.resume_step, session.kept_steps)
+        return (
+            arguments.plan
+            if pace.end_reason is EndReason.MISSED
+            else max(pace.resume_step, session.kept_steps)
+        )
     assert member.trainer is not None, "this is rank 0"
     if member.trainer.budget is not None:
-        first_step = arguments.plan if pace.has_missed_end else pace.first_step
+        first_step = arguments.plan if pace.end_reason is EndReason.MISSED else pace.first_step
         member.trainer.budget.check_replay(steps=stated, first_step=first_step, plan=arguments.plan)
     return stated

@@ -70,6 +70,7 @@ from p2pnode.protocols.api.events import (
 )
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace
+from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
@@ -488,7 +489,7 @@ class Node:
     def _on_effect(self, effect: Effect) -> None:
         match effect:
             case PaceChanged(pace):
-                if pace.is_over and not self._pace.is_over:
+                if pace.phase is Phase.OVER and self._pace.phase is not Phase.OVER:
                     self._driver.spawn(self._end_run(self._running))
                 self._follow_pace(pace)
             case SetupChecked(difference) if difference:
@@ -502,7 +503,7 @@ class Node:
     def _follow_pace(self, pace: Pace) -> None:
         """Save the run's members when they change, so that they are expected after a crash."""
         has_changed = pace.partners != self._pace.partners
-        if has_changed and pace.plan and not pace.is_finishing and self._parts is not None:
+        if has_changed and pace.plan and not pace.has_stopped and self._parts is not None:
             self._parts.jobs.checkpoints.request()
         self._pace = pace
 
@@ -694,7 +695,9 @@ class Node:
                 code=ErrorCode.CREATOR_ONLY,
             )
         self._driver.post_event(EndRun())
-        return self._has_final_model or (self._task == CUSTOM_LOOP and self._pace.is_over)
+        return self._has_final_model or (
+            self._task == CUSTOM_LOOP and self._pace.phase is Phase.OVER
+        )
 
     def _on_intake_changed(self, state: TrainerState) -> None:
         """An idle device stands by, so the others must not report it as absent."""

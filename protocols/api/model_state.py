@@ -9,6 +9,7 @@ from hashlib import sha256
 from typing import Protocol
 
 from p2pnode.protocols.api.jobs import PooledStatistics, PrivacySpent
+from p2pnode.protocols.api.phases import EndReason, Phase
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.protocols.wire.merkle import Digest
 
@@ -28,15 +29,12 @@ class Pace:
         final_sources: The members whose frozen ledger must replace this node's, if that differs.
         awaits_updates: True while a partner's update is in transit to it.
         has_quorum: False while too few members are present.
-        has_overrun: True if it is beyond its plan, and another member has finished.
-        has_missed_end: True if the run has ended while it was away or catching up.
-        is_ending: True once the swarm's creator has ended an open-ended run.
-        is_finishing: True once it takes no further step.
-        is_settled: True if it has no steps left, and has nobody to wait for.
-        is_frozen: True if its ledger no longer changes.
-        is_over: True if it also knows who has ended with the same ledger.
+        has_end: True if the members are going to end with one model: the run is planned, or the
+            swarm's creator has ended it.
     """
 
+    phase: Phase = Phase.TRAINING
+    end_reason: EndReason = EndReason.NONE
     plan: int = 0
     longest_plan: int = 0
     steps_max: float = math.inf
@@ -47,23 +45,22 @@ class Pace:
     final_sources: tuple[PeerId, ...] = ()
     awaits_updates: bool = False
     has_quorum: bool = True
-    has_overrun: bool = False
-    has_missed_end: bool = False
-    is_ending: bool = False
-    is_finishing: bool = False
-    is_settled: bool = False
-    is_frozen: bool = False
-    is_over: bool = False
+    has_end: bool = False
 
     @property
-    def has_end(self) -> bool:
-        """True if the members are going to end with one model."""
-        return bool(self.longest_plan) or self.is_ending
+    def has_stopped(self) -> bool:
+        """True once this node has trained for the last time."""
+        return self.end_reason is not EndReason.NONE
+
+    @property
+    def is_frozen(self) -> bool:
+        """True if this node's ledger no longer changes."""
+        return self.phase in (Phase.FROZEN, Phase.OVER)
 
     @property
     def has_run_ended(self) -> bool:
         """True if this node's further steps in a planned run don't count."""
-        return self.has_overrun or self.has_missed_end
+        return self.phase is Phase.OVERRUN or self.end_reason is EndReason.MISSED
 
 
 OPEN_ENDED = Pace()

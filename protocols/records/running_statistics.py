@@ -218,11 +218,11 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
     @property
     def _circumstances(self) -> object:
         """All that `_update` depends on, besides the records."""
-        return self._model.entries, self._model.pace.partners, self._model.pace.is_finishing
+        return self._model.entries, self._model.pace.partners, self._model.pace.has_stopped
 
     def _update(self, now: float) -> None:
         model = self._model
-        if model.pace.is_finishing:
+        if model.pace.has_stopped:
             self._publish_own(now)
         self._seen = self._circumstances
         indices = range(self._num_parts)
@@ -235,7 +235,7 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
                 self._pooled[index] = parts, pool([part.values for part in parts])
         # A member that trains alone has newer statistics than its record.
         is_alone = all(part.author == self._me for parts in chosen for part in parts)
-        is_needed = is_frozen or model.pace.is_finishing or model.pace.partners or not is_alone
+        is_needed = is_frozen or model.pace.has_stopped or model.pace.partners or not is_alone
         values = b"".join(values for _, values in self._pooled) if is_needed else b""
         statistics = PooledStatistics(values, is_frozen)
         if statistics != model.statistics:

@@ -15,6 +15,7 @@ from random import Random
 
 from p2pnode.protocols.api.events import Join, Pause, PauseReason
 from p2pnode.protocols.api.model_state import ModelState
+from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.core.status import CoreStatus
@@ -293,7 +294,7 @@ class SimulatedSwarm:
             return len(self.nodes) >= scenario.nodes and min(beyond) >= scenario.local_steps
         return all(
             (progress := status.of(ProgressStatus)) is not None
-            and progress.pace.is_over
+            and progress.pace.phase is Phase.OVER
             and (ledger := status.of(LedgerStatus)) is not None
             and not (ledger.pending or ledger.applying)
             for _, status in self.statuses()

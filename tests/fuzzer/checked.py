@@ -18,6 +18,7 @@ from statistics import fmean
 from p2pnode.protocols.api.effects import Effect, PaceChanged, WriteChunk
 from p2pnode.protocols.api.events import Event, Merged
 from p2pnode.protocols.api.jobs import LedgerJob, StepsTaken, TakeSteps
+from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.membership.peer_scores import PENALTY_GRAYLIST
 from p2pnode.protocols.rounds.status import LedgerStatus
@@ -153,7 +154,7 @@ class CheckedSimulation(Simulation, Observer[SimulatedNode]):
         match effect:
             case WriteChunk():
                 self._check_blobs(node)
-            case PaceChanged(pace) if pace.is_over and node.honest:
+            case PaceChanged(pace) if pace.phase is Phase.OVER and node.honest:
                 self._plans.ended(node, self.world.now)
             case TakeSteps():
                 self._publishing.round_started(node.index, node.job_s)

@@ -106,7 +106,7 @@ def _is_excused(ledger: LedgerStatus, status: CoreStatus) -> bool:
     if progress := status.of(ProgressStatus):
         is_waiting = any(member.wait is not None for member in progress.members)
         is_waiting |= not progress.pace.has_quorum
-        if is_waiting or progress.pace.is_finishing:
+        if is_waiting or progress.pace.has_stopped:
             return True
     if ledger.held_back is HoldReason.CATCHING_UP:
         return status.fetches > 0

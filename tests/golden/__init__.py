@@ -10,6 +10,7 @@ import struct
 from dataclasses import replace
 from pathlib import Path
 
+from p2pnode.protocols.api.phases import EndReason
 from p2pnode.protocols.modest.messages import (
     ATTEMPTS_MAX,
     BRANCHES_MAX,
@@ -194,7 +195,7 @@ def _other_records() -> dict[str, Message]:
         activity=1,
         plan=3000,
         steps=1200,
-        is_finished=True,
+        end_reason=EndReason.DONE,
         ledger=b"ledger",
         call=(Call(b"call id.", b"a layout", 300, pack_values([2.0]), pack_values([0.5, -1.0])),),
         result=(Result((b"call id.", b"other id"), pack_values([0.25]), False, callers=2),),

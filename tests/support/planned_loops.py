@@ -11,6 +11,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import PrivacySpent, Terms
 from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace
+from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, SavedState
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
@@ -148,7 +149,9 @@ class Loop(LedgerNode):
         match effect:
             case fx.PaceChanged(pace):
                 self.pace = pace
-                self.over_at = min(self.over_at, self.swarm.now) if pace.is_over else math.inf
+                self.over_at = (
+                    min(self.over_at, self.swarm.now) if pace.phase is Phase.OVER else math.inf
+                )
             case fx.MeanReturned():
                 self.results.append((self.steps, effect))
 
@@ -236,7 +239,7 @@ def planned_swarm(
 def run_to_end(swarm: Swarm, *numbers: int, seconds: float = 300) -> float:
     """Run until the run is over for these members, or for all that are up. Return the time."""
     loops = swarm.select(numbers)
-    swarm.run_until(lambda: all(loop.pace.is_over for loop in loops), seconds)
+    swarm.run_until(lambda: all(loop.pace.phase is Phase.OVER for loop in loops), seconds)
     swarm.run(0.5)  # The last entries are applied.
     return max(loop.over_at for loop in loops)
 

@@ -56,6 +56,7 @@ from p2pnode.protocols.api.events import (
     SetupMeasured,
 )
 from p2pnode.protocols.api.jobs import Request
+from p2pnode.protocols.api.phases import EndReason
 from p2pnode.protocols.records.statistics_mode import StatisticsStatus
 from p2pnode.status.alerts import Alert
 from p2pnode.status.node import NodeState
@@ -178,7 +179,7 @@ class LoopNode(Node):
             case TermsChanged():
                 self._send(effect)
             case PaceChanged(pace):
-                if pace.is_ending and not (self._pace.is_ending or self._entry.is_finished):
+                if pace.end_reason is EndReason.CREATOR and not self._pace.has_stopped:
                     self._send(Notice(RUN_WAS_ENDED))
                 self._follow_pace(pace)
                 self._send(effect)

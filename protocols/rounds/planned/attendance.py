@@ -241,6 +241,11 @@ class Attendance:
     # Results
 
     @property
+    def records(self) -> list[ProgressRecord]:
+        """Of all other members, including those from before a restart or a ban."""
+        return [*(member.record for member in self.members.values()), *self.banned.values()]
+
+    @property
     def has_quorum(self) -> bool:
         """True if enough members are present."""
         return self.present >= self.quorum

@@ -8,11 +8,11 @@ activity changes, until the swarm's creator ends the run. All then finish as in 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import ClassVar
 
-from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
+from p2pnode.protocols.api.effects import PaceChanged
 from p2pnode.protocols.api.events import (
     Activity,
     ActivityChanged,
@@ -25,24 +25,20 @@ from p2pnode.protocols.api.events import (
     StepsTaken,
 )
 from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace, SetupCheck
+from p2pnode.protocols.api.phases import Condition, EndReason, Phase, find_transition
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.records.store import NAME_BYTES_MAX, VERSION_MAX, RecordStore, RecordType
-from p2pnode.protocols.rounds.planned import mean
 from p2pnode.protocols.rounds.planned.attendance import EVALUATOR_PATIENCE_S, Attendance, Member
+from p2pnode.protocols.rounds.planned.collective import Collective
+from p2pnode.protocols.rounds.planned.mean import CallLog
 from p2pnode.protocols.rounds.planned.pace import Pacing, lead_max
 from p2pnode.protocols.rounds.planned.progress import (
     ACTIVITIES,
-    CALL_ID_BYTES,
     POSITION_UNITS,
     START_MAX,
-    TAG_BYTES,
-    Call,
     ProgressRecord,
-    Question,
-    Result,
-    tag_of,
 )
 from p2pnode.protocols.rounds.planned.saved import SavedProgress, decode_progress, encode_progress
 from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus, Wait
@@ -125,7 +121,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._attendance = Attendance(min_members, settings.patience_s)
         self._ending_since = math.inf  # When the creator's end of an open-ended run has arrived.
         self._trained_steps = 0  # Of the latest round, which can overtake `LoopAdvanced`.
-        self._has_missed_end = False
+        self._phase = Phase.TRAINING
         self._final_ledger = b""  # If it has been frozen before this start.
         self._final_members: tuple[MemberProgress, ...] = ()  # Once the run is over.
         saved = decode_progress(context.saved.progress, context.scope, context.limits)
@@ -140,9 +136,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
                 plan=self._own.plan,
                 longest_plan=self._own.plan,
                 steps_max=0,
-                has_missed_end=self._has_missed_end,
-                is_ending=self._is_ending,
-                is_finishing=self._own.is_finished,
+                end_reason=self._own.end_reason,
+                has_end=True,
             )
         self._announced = OPEN_ENDED
 
@@ -156,10 +151,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._is_outdated = True
         self._seen_ledger = self._ledger_state
 
-        self._calls = mean.CallLog(settings.plan, saved.results)
-        self._may_repeat = context.model.has_published
-        self._questioned: Call | None = None  # The call that `ProgressRecord.question` is about.
-        self._answered_calls: tuple[bytes, ...] = ()  # By the latest result.
+        calls = CallLog(settings.plan, saved.results)
+        self._collective = Collective(calls, self._attendance, self._pacing, context)
         self.restore(replace(signed, age_s=RECORD_AGE_S_MAX) for signed in saved.witnesses)
 
     def _restore(self, record: ProgressRecord) -> None:
@@ -170,10 +163,11 @@ class ProgressMode(RecordStore[ProgressRecord]):
             self._attendance.remember(record, now)
             if record.author not in self._context.members:
                 self._attendance.ban(record.author)
-        elif record.is_frozen:  # It only passes on the final model, and so makes no calls.
+        elif record.is_frozen:  # It only passes on the final model.
             self._final_ledger = record.ledger
-            self._has_missed_end = True
-            self._own = replace(record, is_frozen=False, has_left=False, is_daemon=True)
+            self._own = replace(
+                record, is_frozen=False, has_left=False, end_reason=EndReason.MISSED
+            )
         else:
             self._own = replace(self._own, run_position_units=record.run_position_units)
             self._continue_from(record)
@@ -195,8 +189,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
             return state
         others = (slots[b""] for author, slots in self.table.items() if author != self._me)
         saved = SavedProgress(
-            records=(self._own, *self._known_records),
-            results=tuple(self._calls.past),
+            records=(self._own, *self._attendance.records),
+            results=tuple(self._collective.log.past),
             witnesses=tuple(each.wire.signed for each in others if each.record.is_frozen),
         )
         return replace(state, progress=encode_progress(saved, self._context.scope))
@@ -217,9 +211,10 @@ class ProgressMode(RecordStore[ProgressRecord]):
             case StepsTaken() if not own.is_frozen:
                 self._on_trained(event)
             case MeanCalled():
-                self._on_call(event, turn)
+                self._own = self._collective.begin(own, event, turn)
             case Finish(will_resume=False):
-                self._own = replace(own, is_finished=True, call=(), question=())
+                reason = own.end_reason or EndReason.DONE
+                self._own = replace(own, end_reason=reason, call=(), question=())
             case Proceed():
                 self._proceed()
             case EndRun():
@@ -233,7 +228,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             return
         if result.strides:
             own = replace(own, dropped_steps=result.strides.dropped_steps)
-        if not (self._settings.is_loop or self._has_missed_end):
+        if not (self._settings.is_loop or own.end_reason is EndReason.MISSED):
             own = replace(own, steps=result.steps or own.steps)
         elif own.is_stepping:
             own = replace(own, steps=max(own.steps, result.steps))
@@ -278,7 +273,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
         is_open_ended = any(each.trains and not each.plan for each in (record, self._own))
         if self._is_ending or not is_open_ended:
             made_at = self.table[record.author][record.slot].since
-            self._attendance.observe(self._without_answered_call(record), now, made_at=made_at)
+            record = self._collective.without_answered_call(record)
+            self._attendance.observe(record, now, made_at=made_at)
 
     def forget(self, author: PeerId) -> None:
         super().forget(author)
@@ -349,7 +345,19 @@ class ProgressMode(RecordStore[ProgressRecord]):
     # Decisions
 
     def _update(self, turn: Turn) -> None:
-        """Apply the rules of `attendance`, `pace` and `mean`, and publish what has changed."""
+        """Take in what has happened, act on it, and announce the result.
+
+        Each stage needs the one before it. A member that has missed the end must not decide a
+        call, and the phase depends on who is awaited once the calls are answered.
+        """
+        self._take_stock(turn)
+        self._revise(self._with_end_reason(self._own), turn.now)
+        self._serve_calls(turn)
+        self._advance_phase(turn.now)
+        self._announce(turn)
+
+    def _take_stock(self, turn: Turn) -> None:
+        """Find out who is awaited, after the time, the updates and the results since last time."""
         late_s = turn.now - self._updated_at - self._heartbeat_s
         if self._has_end and late_s > self._heartbeat_s:
             self._attendance.on_slept(late_s)
@@ -360,22 +368,14 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
         self._follow_creator(turn.now)
         self._follow_logs(turn.now)
-        self._copy_result(turn)
+        self._own = self._collective.copy_result(self._own, self._received_records, turn)
         self._update_pacing(turn.now)
-        self._follow_missed_end()
-        self._follow_question(turn)
-        self._decide_call(turn)
-        self._answer_question()
-        self._follow_training()
-        self._update_pacing(turn.now)
-        self._follow_end(turn.now)
-        self._set_pace(turn)
 
-        self._seen_ledger = self._ledger_state
-        self._gives_up_at = self._attendance.deadline
-        self._is_record_due |= self._has_news()
-        if turn.now >= self._record_at:
-            self._publish_own(turn)
+    def _revise(self, own: ProgressRecord, now: float) -> None:
+        """Change this member's record, on which the pacing depends."""
+        if own is not self._own:
+            self._own = own
+            self._update_pacing(now)
 
     def _update_pacing(self, now: float) -> None:
         pacing = self._pacing
@@ -387,7 +387,6 @@ class ProgressMode(RecordStore[ProgressRecord]):
             linked=context.active,
             is_publishing=self._own.trains and not self._model.has_finished,
         )
-        self._may_repeat |= self._own.steps < pacing.first_step
         units = math.ceil(pacing.known_position * POSITION_UNITS)
         if units != self._own.run_position_units:
             self._own = replace(self._own, run_position_units=units)
@@ -405,7 +404,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             )
 
     def _follow_creator(self, now: float) -> None:
-        """Finish an open-ended run once the swarm's creator has ended it."""
+        """Begin to track the members of an open-ended run, once the creator has ended it."""
         creator = self._context.members.creator
         if creator is None or self._own.plan:
             return
@@ -414,42 +413,83 @@ class ProgressMode(RecordStore[ProgressRecord]):
             self._ending_since = now
             for record in self._received_records:
                 self._observe(record, now)
-        if self._is_ending and self._own.trains and not self._own.is_finished:
-            steps = max(self._own.steps, self._trained_steps)
-            self._own = replace(self._own, is_finished=True, steps=steps)
 
-    def _follow_missed_end(self) -> None:
-        """The node finishes without its script, so that it gets the final model in time."""
-        own = self._own
-        if own.is_stepping and self._pacing.has_missed_end:
-            self._has_missed_end = True
-            self._own = replace(own, is_finished=True, steps=own.published_steps, is_daemon=True)
+    def _with_end_reason(self, own: ProgressRecord) -> ProgressRecord:
+        """The node stops training without its script, so that it gets the final model in time."""
+        if self._is_ending and own.trains and not own.is_finished:
+            steps = max(own.steps, self._trained_steps)
+            return replace(own, end_reason=EndReason.CREATOR, steps=steps)
+        if not own.is_stepping:
+            return own
+        if self._pacing.has_missed_end:
+            return replace(own, end_reason=EndReason.MISSED, steps=own.published_steps)
+        if self._model.is_held:
+            return replace(own, end_reason=EndReason.BUDGET_SPENT, call=())
+        if own.is_daemon and own.steps >= own.plan:
+            return replace(own, end_reason=EndReason.DONE)
+        return own
 
-    def _follow_training(self) -> None:
-        """Finish if that is up to the core, and state the ledger once it should be final."""
-        own = self._own
-        pacing = self._pacing
-        if own.is_frozen:
-            return
-        is_done = own.steps >= own.plan or pacing.has_overrun
-        if own.is_stepping and (self._model.is_held or (is_done and not self._settings.is_loop)):
-            own = replace(own, is_finished=True, call=())
-        has_published_all = self._model.has_finished or not own.trains
-        is_waiting = self._has_end and has_published_all and not own.is_stepping
-        is_final = is_waiting and not pacing.is_anyone_stepping
-        self._own = replace(own, ledger=self._model.shared_digest if is_final else b"")
+    def _serve_calls(self, turn: Turn) -> None:
+        """A question comes first, because it may turn into a call."""
+        self._revise(self._collective.ask(self._own, self._received_records, turn), turn.now)
+        self._revise(self._collective.answer(self._own, turn), turn.now)
 
-    def _follow_end(self, now: float) -> None:
-        """Freeze the ledger, and then record who has ended with it."""
-        records = [self._own, *self._known_records]
-        if self._final_ledger and self._final_ledger == self._model.shared_digest:
-            self._own = replace(self._own, ledger=self._final_ledger, is_frozen=True)
-        elif self._is_settled(now) and any(record.is_finished for record in records):
-            self._own = replace(self._own, is_frozen=True)
-        if self._own.is_frozen and not self._final_members:
-            self._update_pacing(now)
-            if not self._pacing.awaited:
+    # The phase
+
+    def _advance_phase(self, now: float) -> None:
+        self._state_phase(now)
+        while transition := find_transition(self._phase, partial(self._holds, now=now)):
+            self._phase = transition.target
+            self._state_phase(now)
+            if self._phase is Phase.OVER:
                 self._final_members = self._describe_members()
+
+    def _state_phase(self, now: float) -> None:
+        """Put into the record what the others must know of the phase."""
+        if not self._own.is_frozen:
+            states_ledger = self._phase in (Phase.AGREEING, Phase.DESERTED, Phase.FROZEN)
+            self._own = replace(
+                self._own,
+                ledger=self._model.shared_digest if states_ledger else b"",
+                is_frozen=self._phase is Phase.FROZEN,
+            )
+        self._update_pacing(now)
+
+    def _holds(self, condition: Condition, *, now: float) -> bool:
+        own = self._own
+        match condition:
+            case Condition.NO_STEPS_LEFT:
+                return own.is_finished or not (own.trains or own.plan)
+            case Condition.PAST_THE_END:
+                return self._pacing.has_overrun
+            case Condition.RESTORED:
+                return self._is_restored
+            case Condition.ALL_HAVE_STOPPED:
+                return self._have_all_stopped
+            case Condition.REOPENED:
+                return not self._have_all_stopped
+            case Condition.AGREED:
+                return self._is_restored or (self._is_settled(now) and self._has_anyone_finished)
+            case Condition.NOBODY_LEFT:
+                return self._is_settled(now) and not self._has_anyone_finished
+            case Condition.SOMEBODY_BACK:
+                return not self._holds(Condition.NOBODY_LEFT, now=now)
+            case Condition.CONFIRMED:
+                return not self._pacing.awaited
+
+    @property
+    def _is_restored(self) -> bool:
+        return bool(self._final_ledger) and self._final_ledger == self._model.shared_digest
+
+    @property
+    def _have_all_stopped(self) -> bool:
+        has_published_all = self._model.has_finished or not self._own.trains
+        has_final_ledger = self._has_end and has_published_all and bool(self._model.ledger)
+        return has_final_ledger and not self._pacing.is_anyone_stepping
+
+    @property
+    def _has_anyone_finished(self) -> bool:
+        return any(record.is_finished for record in (self._own, *self._attendance.records))
 
     def _is_settled(self, now: float) -> bool:
         """In an open-ended run, members become known only by their answer to its end."""
@@ -457,10 +497,22 @@ class ProgressMode(RecordStore[ProgressRecord]):
         lacks_answer = any(peer not in self._attendance.members for peer in self._context.active)
         return self._pacing.may_freeze and not (is_early and lacks_answer)
 
+    # What the trainer and the other members learn
+
+    def _announce(self, turn: Turn) -> None:
+        self._set_pace(turn)
+        self._seen_ledger = self._ledger_state
+        self._gives_up_at = self._attendance.deadline
+        self._is_record_due |= self._has_news()
+        if turn.now >= self._record_at:
+            self._publish_own(turn)
+
     def _set_pace(self, turn: Turn) -> None:
         own = self._own
         pacing = self._pacing
         pace = Pace(
+            phase=self._phase,
+            end_reason=own.end_reason,
             plan=own.plan,
             longest_plan=pacing.longest_plan,
             steps_max=self._steps_max,
@@ -471,13 +523,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             final_sources=tuple(member.record.author for member in pacing.final_sources),
             awaits_updates=own.is_stepping and own.awaits_updates,
             has_quorum=self._attendance.has_quorum,
-            has_overrun=own.is_stepping and pacing.has_overrun,
-            has_missed_end=self._has_missed_end,
-            is_ending=self._is_ending,
-            is_finishing=own.is_finished,
-            is_settled=self._is_settled(turn.now) or bool(self._final_members),
-            is_frozen=own.is_frozen,
-            is_over=bool(self._final_members),
+            has_end=bool(pacing.longest_plan) or self._is_ending,
         )
         if pace != self._announced:
             self._is_outdated |= pace.has_end and not self._has_end
@@ -493,108 +539,6 @@ class ProgressMode(RecordStore[ProgressRecord]):
             return own.steps
         steps_max = self._pacing.steps_max
         return steps_max if self._settings.is_loop else min(steps_max, own.plan)
-
-    # The collective
-
-    def _new_call_id(self) -> bytes:
-        size = CALL_ID_BYTES - TAG_BYTES
-        return tag_of(self._me) + self._context.randomness.getrandbits(8 * size).to_bytes(size)
-
-    def _on_call(self, event: MeanCalled, turn: Turn) -> None:
-        own = self._own
-        call = self._calls.make_call(event, own, self._new_call_id())
-        if own.is_finished or not self._may_repeat:
-            self._own = replace(own, call=(call,))
-        elif (past := self._calls.find(own, call)).callers:
-            turn.add(_repeated(past))
-        else:
-            self._questioned = call
-            question = Question(self._new_call_id(), call.layout, call.span, tag_of(self._me))
-            self._own = replace(own, question=(question,))
-
-    def _follow_question(self, turn: Turn) -> None:
-        """Ask another member until it has answered, and then return the result or make the call."""
-        own = self._own
-        call = self._questioned
-        if call is None or not own.question:
-            return
-        [question] = own.question
-        witnesses = [tag_of(record.author) for record in self._pacing.witnesses]
-        result = mean.find_result(question.id, call, self._received_records)
-        if result is None and witnesses:
-            if question.member not in witnesses:
-                self._own = replace(own, question=(replace(question, member=witnesses[0]),))
-        elif result is not None and result.callers:
-            self._own = replace(own, question=())
-            self._calls.add(own.steps, call, result)
-            turn.add(_repeated(result))
-        elif own.steps < self._pacing.first_step:
-            self._own = replace(own, question=())
-            turn.add(_repeated(mean.UNKNOWN))
-        else:
-            self._own = replace(own, question=(), call=(call,))
-        self._update_pacing(turn.now)
-
-    def _answer_question(self) -> None:
-        """Questions are answered one at a time, because a record holds one result."""
-        for member in self._attendance.members.values():
-            for question in member.record.question:
-                is_asked = question.member == tag_of(self._me) and not member.is_silent
-                if is_asked and not self._own.result:
-                    result = self._calls.find(member.record, question)
-                    self._own = replace(self._own, result=(replace(result, calls=(question.id,)),))
-
-    def _copy_result(self, turn: Turn) -> None:
-        """Take another caller's result, and withdraw an own result that all have received."""
-        records = self._received_records
-        for call in self._own.call:
-            if (result := mean.find_result(call.id, call, records)) is not None:
-                self._return(result, turn)
-        members = self._attendance.members
-        online = [each for each in records if each.author in members]
-        online = [each for each in online if not members[each.author].is_silent]
-        waiting = {call.id for each in online for call in each.call}
-        waiting |= {question.id for each in online for question in each.question}
-        needed = tuple(each for each in self._own.result if waiting.intersection(each.calls))
-        self._own = replace(self._own, result=needed)
-
-    def _decide_call(self, turn: Turn) -> None:
-        if self._own.call and self._has_missed_end:
-            self._own = replace(self._own, call=())
-            turn.add(_repeated(mean.UNKNOWN))
-        elif self._own.call and self._attendance.has_quorum and not self._pacing.awaited:
-            result = mean.decide([caller.call[0] for caller in self._pacing.callers()])
-            self._own = replace(self._own, result=(result,))
-            self._return(result, turn)
-
-    def _return(self, result: Result, turn: Turn) -> None:
-        own = self._own
-        if not own.is_finished:
-            self._calls.add(own.steps, own.call[0], result)
-        self._own = replace(own, call=())
-        self._may_repeat &= len(result.calls) == 1
-        self._answered_calls = result.calls
-        self._attendance.withdraw_calls(result.calls)
-        tags = {call_id[:TAG_BYTES] for call_id in result.calls}
-        expected = (member.record for member in self._attendance.expected)
-        callers = (record for record in expected if record.is_stepping and not record.is_daemon)
-        non_finite_tags = {call_id[:TAG_BYTES] for call_id in result.non_finite}
-        records = [own, *self._known_records]
-        returned = MeanReturned(
-            values=mean.unpack_values(result.values),
-            callers=len(result.calls),
-            is_unanimous=result.is_unanimous,
-            unmatched=_names(each for each in callers if tag_of(each.author) not in tags),
-            non_finite=_names(each for each in records if tag_of(each.author) in non_finite_tags),
-        )
-        turn.add(returned)
-
-    def _without_answered_call(self, record: ProgressRecord) -> ProgressRecord:
-        """A member states its call until the result has reached it."""
-        is_answered = any(call.id in self._answered_calls for call in record.call)
-        return replace(record, call=()) if is_answered or not record.plan else record
-
-    # This node's record
 
     def _has_news(self) -> bool:
         """The position and missed steps can wait for the next record, which an update causes."""
@@ -637,12 +581,6 @@ class ProgressMode(RecordStore[ProgressRecord]):
         others = (author for author in self.table if author != self._me)
         return [record for author in others for record in self.records_of(author)]
 
-    @property
-    def _known_records(self) -> list[ProgressRecord]:
-        """Of the members of a planned run, including those from before a restart or a ban."""
-        attendance = self._attendance
-        return [*(each.record for each in attendance.members.values()), *attendance.banned.values()]
-
     # Status
 
     def status(self) -> ProgressStatus:
@@ -655,7 +593,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         )
 
     def _describe_members(self) -> tuple[MemberProgress, ...]:
-        records = [self._own, *self._received_records, *self._known_records]
+        records = [self._own, *self._received_records, *self._attendance.records]
         latest = {record.author: record for record in records}
         return tuple(self._describe_member(latest[author]) for author in sorted(latest))
 
@@ -679,7 +617,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             is_absent=is_given_up and self._attendance.has_quorum,
             has_same_ledger=record.is_frozen and record.ledger == self._own.ledger,
             is_stepping=record.is_stepping,
-            is_daemon=record.is_daemon,
+            makes_calls=record.makes_calls,
             is_private=record.is_private,
             wait=self._describe_wait(member) if member and is_awaited else None,
         )
@@ -697,17 +635,3 @@ class ProgressMode(RecordStore[ProgressRecord]):
             is_in_transit=self._pacing.awaits_update_of(member)
             or (record.is_stepping and record.awaits_updates),
         )
-
-
-def _repeated(result: Result) -> MeanReturned:
-    return MeanReturned(
-        values=mean.unpack_values(result.values),
-        callers=result.callers,
-        is_unanimous=result.is_unanimous,
-        unmatched=(),
-        is_repeated=True,
-    )
-
-
-def _names(records: Iterable[ProgressRecord]) -> tuple[str, ...]:
-    return tuple(sorted(display_name(record.name, record.author) for record in records))

@@ -207,7 +207,7 @@ class Pacing:
     def witnesses(self) -> list[ProgressRecord]:
         """The members that may know the result of an earlier call, the furthest first."""
         records = (member.record for member in self._expected if not member.is_silent)
-        callers = [record for record in records if record.plan and not record.is_daemon]
+        callers = [record for record in records if record.plan and record.makes_calls]
         return sorted(callers, key=lambda record: (-record.position, record.author))
 
     def callers(self) -> list[ProgressRecord]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Annotated
 
 from p2pnode.protocols.api.events import Activity
+from p2pnode.protocols.api.phases import EndReason
 from p2pnode.protocols.records.store import NAME_BYTES_MAX, VERSION_MAX
 from p2pnode.protocols.wire.fields import Cap, exactly
 from p2pnode.protocols.wire.identity import START_BYTES, PeerId
@@ -109,14 +110,13 @@ class ProgressRecord:
     Attributes:
         activity: An index of `ACTIVITIES`.
         plan: 0 if it has none.
-        is_finished: True if it takes no further step in this run.
         ledger: Its `shared_digest`, once it has published its last update and waits for no steps.
         is_frozen: True if that ledger no longer changes.
         has_left: True if its node has stopped.
         call: The call in which it waits, if any.
         result: The latest result that it has decided, until all callers have received it.
         dropped_steps: Those of its steps that it has discarded instead of publishing them.
-        is_daemon: True if it makes no calls, because it trains a task or has missed the end.
+        is_daemon: True if it trains a task, and has no script.
         is_private: True if it has a privacy budget, and so its calls have no weight.
         start: Differs after each restart.
         published_steps: The steps that its updates cover, including those that it has missed.
@@ -137,7 +137,7 @@ class ProgressRecord:
     activity: Annotated[int, Cap(len(ACTIVITIES) - 1)] = 0
     plan: Steps = 0
     steps: Steps = 0
-    is_finished: bool = False
+    end_reason: EndReason = EndReason.NONE
     ledger: Annotated[bytes, Cap(LEDGER_BYTES_MAX)] = b""
     is_frozen: bool = False
     has_left: bool = False
@@ -190,6 +190,16 @@ class ProgressRecord:
     def first_step(self, run_position: float) -> int:
         """Return the step up to which the member's steps are repeated or missed."""
         return max(self.published_steps, self.step_at(run_position))
+
+    @property
+    def is_finished(self) -> bool:
+        """True if the member takes no further step in this run."""
+        return self.end_reason is not EndReason.NONE
+
+    @property
+    def makes_calls(self) -> bool:
+        """True if the member takes part in `mean`."""
+        return not self.is_daemon and self.end_reason is not EndReason.MISSED
 
     @property
     def is_stepping(self) -> bool:

@@ -52,7 +52,7 @@ class MemberProgress:
         is_absent: True if this member has given up waiting for it.
         has_same_ledger: True if it has ended with the same updates as this member.
         is_stepping: True if it has a plan, and has not finished.
-        is_daemon: True if it makes no calls of `mean`: it trains a task, or has missed the end.
+        makes_calls: False if it takes no part in `mean`: it trains a task, or has missed the end.
         is_private: True if it has a privacy budget.
         wait: Set while it holds this member up.
     """
@@ -69,7 +69,7 @@ class MemberProgress:
     is_absent: bool = False
     has_same_ledger: bool = False
     is_stepping: bool = False
-    is_daemon: bool = False
+    makes_calls: bool = True
     is_private: bool = False
     wait: Wait | None = None
 

@@ -12,6 +12,7 @@ from functools import cache
 
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.effects import ReportKind
+from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.membership.run_choice import Follow, choose_run
 from p2pnode.protocols.membership.visits import Visitor
 from p2pnode.protocols.wire.identity import PeerId
@@ -178,7 +179,7 @@ class Trial:
         members = [swarm[number] for number in self._judged]
         faults_end = max((fault.end for fault in self.plan.faults), default=0)
         self._run_to(faults_end + 1)
-        while not all(swarm.progress(member).pace.is_over for member in members):
+        while not all(swarm.progress(member).pace.phase is Phase.OVER for member in members):
             if swarm.now > deadline:
                 self._failures[Check.END] = f"members still wait after {deadline:.0f} s"
                 return

@@ -8,6 +8,7 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.replication.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.rounds.planned.attendance import PATIENCE_S_MIN
@@ -311,7 +312,7 @@ def test_a_member_that_has_run_ahead_alone_waits_for_the_majority() -> None:
 def test_a_member_that_stops_early_holds_nobody_up(leaves: bool) -> None:
     swarm = planned_swarm([Loop(), Loop(), Loop(total=30)], patience_s=math.inf)
     swarm[0].run_to_step(50)
-    assert not swarm[2].pace.is_settled
+    assert swarm[2].pace.phase is Phase.WAITING
     if leaves:
         swarm.post(2, ev.Leave())
         swarm.run(0.1)

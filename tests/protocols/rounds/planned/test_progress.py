@@ -13,6 +13,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.model_state import Pace
+from p2pnode.protocols.api.phases import EndReason
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.rounds.planned.mean import pack_values
 from p2pnode.protocols.rounds.planned.mode import (
@@ -115,7 +116,7 @@ def test_a_change_of_activity_reaches_peers_at_once() -> None:
     swarm.post(1, ev.ActivityChanged(Activity.SATISFIED))
     swarm.run(0.5)
     assert progress_of(1, swarm[0].core) == MemberProgress(
-        id=peer_text(identity(1).peer), name="Ann", activity=Activity.SATISFIED, is_daemon=True
+        id=peer_text(identity(1).peer), name="Ann", activity=Activity.SATISFIED, makes_calls=False
     )
 
 
@@ -127,7 +128,7 @@ def test_a_repeated_report_sends_nothing(bench: Bench) -> None:
 
 def test_a_member_that_has_left_is_training_again_after_a_restart() -> None:
     swarm = pair()
-    training = MemberProgress(id=peer_text(identity(1).peer), name="Ann", is_daemon=True)
+    training = MemberProgress(id=peer_text(identity(1).peer), name="Ann", makes_calls=False)
     swarm.post(1, ev.Finish())
     swarm.post(1, ev.Leave())
     swarm.run(2)
@@ -164,12 +165,12 @@ def test_a_short_patience_keeps_a_large_swarm_within_the_rate_limit() -> None:
 @pytest.mark.parametrize(
     "lies",
     [
-        [{"steps": PLAN, "is_finished": True}],
-        [{"steps": STEPS_MAX, "is_finished": True, "has_left": True}],
-        [{"plan": 1, "steps": 1, "is_finished": True}],
-        [{"plan": 0}, {"steps": PLAN, "is_finished": True}],
+        [{"steps": PLAN, "end_reason": EndReason.DONE}],
+        [{"steps": STEPS_MAX, "end_reason": EndReason.DONE, "has_left": True}],
+        [{"plan": 1, "steps": 1, "end_reason": EndReason.DONE}],
+        [{"plan": 0}, {"steps": PLAN, "end_reason": EndReason.DONE}],
         [{"steps": PLAN, "published_steps": PLAN, "run_position_units": POSITION_UNITS}],
-        [{"steps": PLAN, "is_finished": True, "ledger": b"x", "is_frozen": True}],
+        [{"steps": PLAN, "end_reason": EndReason.DONE, "ledger": b"x", "is_frozen": True}],
         [{"start": 1}, {"start": 2, "steps": PLAN, "run_position_units": POSITION_UNITS}],
         [{"steps": PLAN, "run_position_units": POSITION_UNITS, "releases": (RELEASE,)}],
     ],
@@ -185,7 +186,7 @@ def test_a_false_claim_neither_discards_steps_nor_ends_the_run(
         bench.report(1, **lie)
     bench.do(ev.LoopAdvanced(101))
     assert not bench.pace.has_run_ended
-    assert not bench.pace.is_finishing
+    assert not bench.pace.has_stopped
     assert bench.pace.steps_max > 101
     assert bench.pace.first_step == 0
 
@@ -199,7 +200,7 @@ def test_the_absence_of_a_third_member_does_not_let_a_false_claim_end_the_run() 
     while bench.pace.steps_max <= steps:
         bench.report(1, steps=steps)
         bench.tick(1.0)
-    bench.report(1, steps=PLAN, is_finished=True, ledger=b"x")
+    bench.report(1, steps=PLAN, end_reason=EndReason.DONE, ledger=b"x")
     bench.do(ev.LoopAdvanced(steps + 1))
     assert not bench.pace.has_run_ended
 
@@ -225,7 +226,7 @@ def test_a_linked_member_gains_no_trust_by_withholding_its_records() -> None:
             if isinstance(sent, Ping):
                 bench.say(1, Pong(sent.token))
     assert bench.active
-    bench.report(1, steps=PLAN, is_finished=True, ledger=b"x")
+    bench.report(1, steps=PLAN, end_reason=EndReason.DONE, ledger=b"x")
     assert (bench.pace.first_step, bench.pace.has_run_ended) == (0, False)
 
 
@@ -297,7 +298,7 @@ def hostile_fields(draw: Random, own: ProgressRecord) -> dict[str, Any]:
         "activity": draw.randrange(len(Activity)),
         "plan": draw.choice([0, 1, PLAN, PLAN, PLAN, STEPS_MAX]),
         "steps": draw.choice([0, 1, own.steps, own.steps, own.steps, PLAN, STEPS_MAX]),
-        "is_finished": draw.random() < 0.2,
+        "end_reason": draw.choice(list(EndReason)) if draw.random() < 0.25 else EndReason.NONE,
         "has_left": draw.random() < 0.2,
         "ledger": draw.choice([b"", b"ledger"]),
         "call": draw.choice([(), (call,), (call,)]),

@@ -1,0 +1,162 @@
+"""Carry out this member's calls of `mean`, by the rules in the module of that name.
+
+The calls travel in the members' progress records. Each method therefore takes this member's record,
+and returns it with its new `call`, `question` and `result`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from p2pnode.protocols.api.effects import MeanReturned
+from p2pnode.protocols.api.events import MeanCalled
+from p2pnode.protocols.api.phases import EndReason
+from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.learning_mode import ModeContext
+from p2pnode.protocols.rounds.planned import mean
+from p2pnode.protocols.rounds.planned.attendance import Attendance
+from p2pnode.protocols.rounds.planned.pace import Pacing
+from p2pnode.protocols.rounds.planned.progress import (
+    CALL_ID_BYTES,
+    TAG_BYTES,
+    Call,
+    ProgressRecord,
+    Question,
+    Result,
+    tag_of,
+)
+from p2pnode.protocols.wire.identity import display_name
+
+
+class Collective:
+    """One member's side of the calls. Each call ends with one `MeanReturned`.
+
+    Attributes:
+        log: The results so far.
+    """
+
+    def __init__(
+        self, log: mean.CallLog, attendance: Attendance, pacing: Pacing, context: ModeContext
+    ) -> None:
+        self.log = log
+        self._attendance = attendance
+        self._pacing = pacing
+        self._randomness = context.randomness
+        self._tag = tag_of(context.identity.peer)
+        self._may_repeat = context.model.has_published
+        self._questioned: Call | None = None  # The call that `ProgressRecord.question` is about.
+        self._answered_calls: tuple[bytes, ...] = ()  # By the latest result.
+
+    def begin(self, own: ProgressRecord, event: MeanCalled, turn: Turn) -> ProgressRecord:
+        """Make a call. If it may be a repetition, look for its result first."""
+        call = self.log.make_call(event, own, self._new_id())
+        if own.is_finished or not self._may_repeat:
+            return replace(own, call=(call,))
+        if (past := self.log.find(own, call)).callers:
+            turn.add(self._repeated(past))
+            return own
+        self._questioned = call
+        question = Question(self._new_id(), call.layout, call.span, self._tag)
+        return replace(own, question=(question,))
+
+    def without_answered_call(self, record: ProgressRecord) -> ProgressRecord:
+        """Correct another member's record, which states a call until the result has reached it."""
+        is_answered = any(call.id in self._answered_calls for call in record.call)
+        return replace(record, call=()) if is_answered or not record.plan else record
+
+    def copy_result(
+        self, own: ProgressRecord, received: Sequence[ProgressRecord], turn: Turn
+    ) -> ProgressRecord:
+        """Take another caller's result, and withdraw an own result that all have received."""
+        for call in own.call:
+            if (result := mean.find_result(call.id, call, received)) is not None:
+                own = self._return(own, result, turn)
+        members = self._attendance.members
+        online = [each for each in received if each.author in members]
+        online = [each for each in online if not members[each.author].is_silent]
+        waiting = {call.id for each in online for call in each.call}
+        waiting |= {question.id for each in online for question in each.question}
+        needed = tuple(each for each in own.result if waiting.intersection(each.calls))
+        return replace(own, result=needed)
+
+    def ask(
+        self, own: ProgressRecord, received: Sequence[ProgressRecord], turn: Turn
+    ) -> ProgressRecord:
+        """Ask another member until it has answered, and then return the result or make the call."""
+        is_behind = own.steps < self._pacing.first_step
+        self._may_repeat |= is_behind
+        call = self._questioned
+        if call is None or not own.question:
+            return own
+        [question] = own.question
+        witnesses = [tag_of(record.author) for record in self._pacing.witnesses]
+        result = mean.find_result(question.id, call, received)
+        if result is None and witnesses:
+            asked = question.member if question.member in witnesses else witnesses[0]
+            return replace(own, question=(replace(question, member=asked),))
+        if result is not None and result.callers:
+            turn.add(self._repeated(result))
+            self.log.add(own.steps, call, result)
+        elif is_behind:
+            turn.add(self._repeated(mean.UNKNOWN))
+        else:
+            own = replace(own, call=(call,))
+        return replace(own, question=())
+
+    def answer(self, own: ProgressRecord, turn: Turn) -> ProgressRecord:
+        """Decide this member's call if that is up to it, or else answer another's question."""
+        if own.call and own.end_reason is EndReason.MISSED:
+            own = replace(own, call=())
+            turn.add(self._repeated(mean.UNKNOWN))
+        elif own.call and self._attendance.has_quorum and not self._pacing.awaited:
+            result = mean.decide([caller.call[0] for caller in self._pacing.callers()])
+            own = self._return(replace(own, result=(result,)), result, turn)
+        return own if own.result else self._answer_question(own)  # A record holds one result.
+
+    def _answer_question(self, own: ProgressRecord) -> ProgressRecord:
+        for member in self._attendance.members.values():
+            for question in member.record.question:
+                if question.member == self._tag and not member.is_silent:
+                    result = self.log.find(member.record, question)
+                    return replace(own, result=(replace(result, calls=(question.id,)),))
+        return own
+
+    def _return(self, own: ProgressRecord, result: Result, turn: Turn) -> ProgressRecord:
+        attendance = self._attendance
+        self._may_repeat &= len(result.calls) == 1
+        self._answered_calls = result.calls
+        attendance.withdraw_calls(result.calls)
+        tags = {call_id[:TAG_BYTES] for call_id in result.calls}
+        expected = (member.record for member in attendance.expected)
+        callers = (record for record in expected if record.is_stepping and record.makes_calls)
+        non_finite_tags = {call_id[:TAG_BYTES] for call_id in result.non_finite}
+        records = [own, *attendance.records]
+        returned = MeanReturned(
+            values=mean.unpack_values(result.values),
+            callers=len(result.calls),
+            is_unanimous=result.is_unanimous,
+            unmatched=_names(each for each in callers if tag_of(each.author) not in tags),
+            non_finite=_names(each for each in records if tag_of(each.author) in non_finite_tags),
+        )
+        turn.add(returned)
+        if not own.is_finished:
+            self.log.add(own.steps, own.call[0], result)
+        return replace(own, call=())
+
+    def _repeated(self, result: Result) -> MeanReturned:
+        return MeanReturned(
+            values=mean.unpack_values(result.values),
+            callers=result.callers,
+            is_unanimous=result.is_unanimous,
+            unmatched=(),
+            is_repeated=True,
+        )
+
+    def _new_id(self) -> bytes:
+        size = CALL_ID_BYTES - TAG_BYTES
+        return self._tag + self._randomness.getrandbits(8 * size).to_bytes(size)
+
+
+def _names(records: Iterable[ProgressRecord]) -> tuple[str, ...]:
+    return tuple(sorted(display_name(record.name, record.author) for record in records))
