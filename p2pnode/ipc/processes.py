@@ -11,7 +11,7 @@ from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
 
-_PACKAGE_ROOT = Path(__file__).resolve().parents[1]
+_PACKAGE_ROOT = Path(__file__).resolve().parents[2]
 
 
 def python_executable() -> str:
