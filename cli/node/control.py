@@ -288,10 +288,14 @@ def proceed(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson
 
     They are not banned, and take part again when they return. The decision holds for all members
     if those are silent, or if the swarm's creator makes it. The model may forget their data.
+    A script that waits at step 0 for the others to start over resumes its run instead.
     """
     answer = ask(node_directory(data_dir, config), {"do": "proceed"})
     names = list_names(answer["without"]) if answer["without"] else "the members that never came"
-    Screen(as_json).answer(answer, message=f"going on without {names}")
+    message = f"going on without {names}"
+    if answer.get("resumes"):
+        message = "resuming the interrupted run; repeat this to go on without its missing members"
+    Screen(as_json).answer(answer, message=message)
 
 
 def finish(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:

@@ -26,7 +26,7 @@ BATCH_SIZE = 32
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("data", type=Path)
 parser.add_argument("architecture", choices=("cnn", "mlp"))
-parser.add_argument("--members", type=int, default=2, help="start when this many have joined")
+parser.add_argument("--members", type=int, default=2, help="the number of sites")
 parser.add_argument("--steps", type=int, default=1000)
 parser.add_argument("--seed", type=int, default=0)
 args = parser.parse_args()

@@ -29,7 +29,7 @@ HOLD_OUT_EVERY = 5
 parser = argparse.ArgumentParser()
 parser.add_argument("images", type=Path, help="a directory with one subdirectory per class")
 parser.add_argument("--join", metavar="INVITATION")
-parser.add_argument("--members", type=int, default=2, help="start when this many have joined")
+parser.add_argument("--members", type=int, default=2, help="the number of sites")
 parser.add_argument("--model", default="microsoft/resnet-18", help="on the Hub, or a directory")
 parser.add_argument("--size", type=int, default=224, help="the network's input size, in pixels")
 parser.add_argument("--epochs", type=int, default=10, help="the same on all members")
@@ -81,7 +81,6 @@ def validate() -> float:
 loader = DataLoader(training, BATCH_SIZE, shuffle=True, collate_fn=read_batch)
 steps = args.epochs * len(loader)
 schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=steps)
-best = 0.0
 with p2pnode.join(
     model,
     **node,
@@ -90,6 +89,8 @@ with p2pnode.join(
     samples=len(training),
     metadata={"classes": classes, "size": args.size, "epochs": args.epochs},
 ) as swarm:
+    kept = swarm.run.directory / "best-score.pt"  # A restart finds it, and a new run does not.
+    best = torch.load(kept) if kept.exists() else -1.0
     for epoch in range(args.epochs):
         for pixels, labels in swarm.epoch(loader):
             loss = model(pixels, labels=labels).loss
@@ -102,9 +103,10 @@ with p2pnode.join(
         # Until the next epoch, the model holds the shared weights.
         accuracy = swarm.mean(validate(), weight=len(validation))
         print(f"epoch {epoch + 1}: {accuracy:.1%} of all members' held-out images", flush=True)
-        if accuracy >= best:
+        if accuracy > best:
             best = accuracy
             model.save_pretrained(out / "model")
             processor.save_pretrained(out / "model")
+            torch.save(best, kept)
 
 print(f"wrote {out / 'model'}, with an accuracy of {best:.1%}")

@@ -56,7 +56,7 @@ with p2pnode.join(
     model,
     "digits",
     steps=epochs * len(loader),
-    min_members=2,
+    min_members=2,  # The number of sites.
     resume_step="run",
     samples=len(training),
     invitation=args.invitation,

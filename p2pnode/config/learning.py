@@ -117,7 +117,7 @@ class LearningSettings:
     private: Private | None = setting(
         None,
         f"Differential privacy budget per sample, such as {EXAMPLE}. Optional keys: delta, clip, "
-        "batch_size and lr_factor. Empty: the task's budget, if it has one.",
+        "batch_size, lr_factor and is_remaining. Empty: the task's budget, if it has one.",
     )
     shard_index: int = setting(
         0, "Index of this node's shard of the data, from 0.", low=0, in_loops=False

@@ -5,9 +5,9 @@ This module imports neither torch nor Opacus, because the node's process imports
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, invalid_value
 
 EPSILON_MAX = 1000.0  # Guarantees nothing. An Opacus loop without a limit gets this value.
 RANGES = {
@@ -28,7 +28,7 @@ class Private:
     """A node's privacy budget for DP-SGD (Abadi et al. 2016, arXiv 1607.00133).
 
     The budget applies to each training sample, over all runs of the node. A custom training loop
-    uses only `epsilon` and `delta`, and passes its own values for the rest to Opacus.
+    uses only `epsilon`, `delta` and `is_remaining`, and passes the rest to Opacus itself.
 
     Attributes:
         epsilon: The privacy loss to stay within. Lower is more private.
@@ -37,6 +37,8 @@ class Private:
         clip: Largest L2 norm of one sample's gradient.
         batch_size: Expected number of samples in a step, or 0 for the task's batch size.
         lr_factor: Scales the task's learning rates. 0 lowers them as far as the noise requires.
+        is_remaining: States that `epsilon` is only what remains after the steps of a lost machine.
+            A script needs this to resume from its checkpoint without a record of those steps.
 
     Raises:
         ConfigError: A value has the wrong type or is out of range.
@@ -53,8 +55,11 @@ class Private:
     clip: float = 1.0
     batch_size: int = 0
     lr_factor: float = 0.0
+    is_remaining: bool = False
 
     def __post_init__(self) -> None:
+        if not isinstance(self.is_remaining, bool):
+            raise invalid_value("private.is_remaining", "expected true or false")
         for name, (low, high) in RANGES.items():
             value = getattr(self, name)
             kind = int if isinstance(low, int) else int | float
@@ -77,9 +82,10 @@ def parse_private(value: object) -> Private | None:
         return value
     if value is None or value == {}:
         return None
-    if isinstance(value, dict) and (unknown := value.keys() - RANGES.keys()):
+    keys = [each.name for each in fields(Private)]
+    if isinstance(value, dict) and (unknown := value.keys() - keys):
         raise ConfigError(
-            f"private has no key '{min(map(str, unknown))}'; its keys are {', '.join(RANGES)}",
+            f"private has no key '{min(map(str, unknown))}'; its keys are {', '.join(keys)}",
             code=ErrorCode.UNKNOWN_NAME,
             subject=f"private.{min(map(str, unknown))}",
         )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 from p2pnode.config.config import Config
 from p2pnode.ipc.messages import Evaluation
@@ -49,15 +49,16 @@ class StartNode(Request[NodeStarted]):
     Attributes:
         has_model: False for a member that exchanges only records, before its model exists.
         header: A safetensors header with the metadata that this member proposes, if any.
-        continue_finished: See `join`, also for `min_members` and `timeout_s`.
-        must_resume: True for a positive `resume_step`.
+        continue_finished: See `join`, also for `resume_step`, `min_members` and `timeout_s`.
+        covers_plan: False if the remaining privacy budget can't cover the plan from step 0.
     """
 
     config: Config
     has_model: bool = True
     header: bytes = b""
     continue_finished: bool = False
-    must_resume: bool = False
+    resume_step: int | Literal["run"] = "run"
+    covers_plan: bool = True
     min_members: int = 1
     timeout_s: float = math.inf
 
@@ -129,6 +130,17 @@ class SaveCheckpoint(Request[None]):
 
 
 @dataclass(frozen=True, slots=True)
+class SaveProgress(Request[None]):
+    """Make the shared model survive a kill, by writing the new updates if those suffice.
+
+    Attributes:
+        has_local_state: True if the model holds training that no update does.
+    """
+
+    has_local_state: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class CreateInvitation(Request[str]):
     """Return an invitation with the default limits."""
 
@@ -174,6 +186,7 @@ class Notice:
     """A line for the user of the loop. It may contain a peer's text."""
 
     text: str
+    hints: tuple[str, ...] = ()
 
 
 CALLS: tuple[type[Request[Any]], ...] = (
@@ -188,6 +201,7 @@ CALLS: tuple[type[Request[Any]], ...] = (
     CallMean,
     FinishUpdates,
     SaveCheckpoint,
+    SaveProgress,
     CreateInvitation,
     ReportEvaluation,
     ShareStatistics,

@@ -48,6 +48,11 @@ class Arguments:
         return int(self.plan_settings["steps"])
 
     @property
+    def checkpoint_step(self) -> int:
+        """The step of the script's own checkpoint, or 0 if it has none."""
+        return 0 if self.resume_step == "run" else self.resume_step
+
+    @property
     def trains(self) -> bool:
         """False if the member only evaluates."""
         return not self.plan_settings["evaluate_only"]

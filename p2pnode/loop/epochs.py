@@ -11,6 +11,7 @@ from typing import Any, Generic, TypeVar
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.setup import shared_ids
 from p2pnode.loop.member import Member
+from p2pnode.loop.returning import check_epochs
 from p2pnode.loop.swapping import WeightSwap
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import named_tensors
@@ -127,6 +128,10 @@ class Epochs:
 
     def end(self) -> None:
         """Leave the shared weights in the model."""
+        member = self._member
+        steps = member.loop.steps
+        if self._began_at_step == 0 and steps and member.planned is not None:
+            member.waiting.on_rank_zero(lambda: check_epochs(member.run, epoch_steps=steps), None)
         self._began_at_step = None
         self._swap.hold(wait=True)
 

@@ -93,7 +93,7 @@ def report_start(status: NodeStatus, *, is_resumed: bool, steps: int, trains: bo
     """
     run = f"the run '{status.run}' of the swarm '{status.swarm}' as {status.name}"
     if is_resumed or steps:
-        message = f"resumed {run} at step {steps:,} (to start over, pass a new name as run=)"
+        message = f"resumed {run} at step {steps:,}"
     else:
         message = f"{'joined' if status.peers else 'started'} {run}"
     if not status.peers:

@@ -6,6 +6,7 @@
 | `suspend` | yes | nothing | resumes |
 | `abort`, after an error or at exit | no | nothing | resumes |
 
+Only `close` finishes a planned run. It starts over instead of resuming if all are at step 0.
 All ranks make these calls. `Ending` does the work on rank 0.
 """
 
@@ -22,9 +23,11 @@ from pathlib import Path
 
 from torch import nn
 
-from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
+from p2pnode.config.config import command
+from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, with_hints
 from p2pnode.ipc.calls import FinishUpdates, ReportSteps
 from p2pnode.learning.digest import weights_digest
+from p2pnode.loop.arguments import Arguments
 from p2pnode.loop.ending import Ending
 from p2pnode.loop.epochs import COPIES_WERE_LOCAL, Epochs
 from p2pnode.loop.member import Member, State
@@ -41,8 +44,8 @@ from p2pnode.storage.runs import Run, mark_finished
 _TWO_MODELS_HINT = "to train several models together, put them into one nn.ModuleDict"
 
 _open: dict[Path, Lifecycle] = {}  # Keyed by data directory.
-# The run that an error has ended last in each data directory, and its model.
-_failed_runs: dict[Path, tuple[Run, weakref.ref[nn.Module]]] = {}
+# The run that an error or another `join` has interrupted last in each directory, and its model.
+_interrupted: dict[Path, tuple[Run, weakref.ref[nn.Module]]] = {}
 
 
 class Lifecycle:
@@ -97,18 +100,25 @@ class Lifecycle:
         self.member.check_not_evaluating("suspend")
         if self.outcome is None:
             self._leave_unfinished()
-            self._report_outcome()
+            if self._loop.steps:  # Otherwise there is nothing to report, as after a refusal.
+                self._report_outcome()
+            self.outcome = self._choice
 
     def abort(self, error: BaseException | None = None) -> None:
         """Leave at once, without changing the model. Other ranks may be at a different step."""
         member = self.member
         if member.is_closed:
             return
-        run = None if member.was_finished else member.started.run
-        if isinstance(error, Exception) and run is not None:
-            _failed_runs[member.arguments.directory] = (run, weakref.ref(self._loop.model))
+        if isinstance(error, Exception):
+            self._note_interruption()
         self.stop_at_once()
         self._report_outcome()
+
+    def _note_interruption(self) -> None:
+        member = self.member
+        if (run := member.started.run) is not None and not member.was_finished:
+            run = replace(run, plan=member.arguments.plan)
+            _interrupted[member.arguments.directory] = (run, weakref.ref(self._loop.model))
 
     def stop_at_once(self) -> None:
         """Like `abort`, without a message."""
@@ -139,21 +149,25 @@ class Lifecycle:
 
     def make_way_for(self, model: nn.Module) -> None:
         """Leave for another `join`, as when a notebook's cell is run again."""
-        if model is self._loop.model:
-            self._leave_unfinished()
-            self.outcome = self._choice
-        elif self._is_in_block:
+        is_other_model = model is not self._loop.model
+        if is_other_model and self._is_in_block:
             raise ConfigError(
                 "join() was called inside the `with` block of another model, but a member takes "
                 f"part in one run at a time; {_TWO_MODELS_HINT}",
                 code=ErrorCode.MISPLACED_CALL,
                 subject="join",
             )
-        elif self.member.has_lost_node:
-            self.abort()
-        else:
-            notify(f"finishing the run of the model that has joined before; {_TWO_MODELS_HINT}")
+        is_complete = 0 < self.member.arguments.plan <= self._loop.steps
+        if is_other_model and is_complete and not self.member.has_lost_node:
+            notify("finishing the run of the model that has joined before, whose plan is complete")
             self.close(wait=False)
+            return
+        if is_other_model:
+            line = "leaving the run of the model that has joined before"
+            notify(line if self._loop.has_stepped else with_hints(line, _TWO_MODELS_HINT))
+        self._note_interruption()
+        self._leave_unfinished()
+        self.outcome = self._choice
 
     # The two stages of `close`
 
@@ -274,17 +288,47 @@ class Lifecycle:
         has_partners = self.outcome.reason in (OutcomeReason.SHARED, OutcomeReason.LOADED)
         if has_partners and self._epochs.may_have_local_copies:
             notify(COPIES_WERE_LOCAL)
+        planned = self.member.planned
+        if self.outcome.is_final and planned is not None and planned.has_unequal_means:
+            export = command("export final.safetensors", arguments.directory)
+            line = (
+                "warning: some means lacked a member, so a checkpoint chosen as best may be wrong"
+            )
+            notify(with_hints(line, f"to get the final model instead, run {export}"))
         if self.outcome.epsilon is not None:
             notify(f"this member has spent epsilon {self.outcome.epsilon:.3g}, over all its runs")
         notify(printable(str(self.outcome)))
 
 
-def vacate(directory: Path, *, next_model: nn.Module, continue_finished: bool) -> None:
-    """End what this process has begun in `directory`, because `join` is called again."""
-    if (previous := _open.get(directory)) is not None:
+def vacate(arguments: Arguments, next_model: nn.Module) -> Run | None:
+    """End what this process has begun in a directory, because `join` is called again.
+
+    After an interruption, another model may be the same trial again, or the next one. Only a name
+    tells them apart. Nobody waits in an open-ended run, so the member then moves on.
+
+    Returns:
+        A planned run without a name, whose weights the next model may inherit by mistake.
+    """
+    if (previous := _open.get(arguments.directory)) is not None:
         previous.make_way_for(next_model)
-    if (failed := _failed_runs.pop(directory, None)) is not None and not continue_finished:
-        _give_up_trial(*failed, next_model=next_model)
+    if (interrupted := _interrupted.pop(arguments.directory, None)) is None:
+        return None
+    run, model = interrupted
+    if run.name or model() is next_model or arguments.continue_finished:
+        return None
+    if run.plan:
+        return run
+    notify(f"not resuming '{run.label}', because this is another model")
+    _mark_finished(run, steps=0, is_planned=False)
+    return None
+
+
+def warn_if_inherited(member: Member, interrupted: Run | None) -> None:
+    """Warn if a member has returned to the run that `vacate` has named, without a checkpoint."""
+    run = member.started.run
+    if run and interrupted and run.id == interrupted.id and not member.arguments.checkpoint_step:
+        line = "warning: this new model continues the interrupted run, from that run's weights"
+        notify(with_hints(line, "if it is another trial or fold, give each a name with run="))
 
 
 def members_of_this_thread() -> set[str]:
@@ -294,20 +338,13 @@ def members_of_this_thread() -> set[str]:
     return {member.started.peer_id for member in members if member.loop.thread is thread}
 
 
-def _give_up_trial(run: Run, model: weakref.ref[nn.Module], *, next_model: nn.Module) -> None:
-    """A script that catches an error and builds another model has moved on to another trial."""
-    if not run.name and model() is not next_model:
-        notify(f"not resuming '{run.label}' after its error, because this is another model")
-        _mark_finished(run, steps=0, is_planned=False)
-
-
 def _check_ended_well(choice: Outcome, member: Member, *, has_waited: bool) -> None:
     """The run stays resumable, so that the next start can still get the final model."""
     lacks_result = choice.reason in (OutcomeReason.NOT_FINITE, OutcomeReason.LAYERS_CHANGED)
     if choice.reason is OutcomeReason.INTERRUPTED:
         cause = "its node has stopped" if member.has_lost_node else "its last updates are stuck"
         log_path = member.arguments.directory / LOG_FILE
-        problem = f"{cause} (see {log_path}); start the script again, which resumes the run"
+        problem = f"{cause} (see {log_path}); start the script again"
     elif lacks_result and choice.is_final and has_waited:
         problem = str(choice)
     else:

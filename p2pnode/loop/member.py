@@ -6,12 +6,13 @@ Under `torchrun`, every rank has a `Member`, but only rank 0 has a node.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from p2pnode.errors import ConfigError, ErrorCode, NotRunning
-from p2pnode.ipc.calls import NodeStarted
+from p2pnode.errors import ConfigError, ErrorCode, NotRunning, with_hints
+from p2pnode.ipc.calls import NodeStarted, SaveProgress
 from p2pnode.loop.arguments import Arguments
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.load_watch import LoadWatch
@@ -21,6 +22,7 @@ from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.loop.setup_watch import SetupWatch
 from p2pnode.loop.waiting import Waiting
+from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.storage.runs import Run, read_run
 
@@ -51,10 +53,12 @@ class Member:
         node: None on every rank but 0, like `trainer`.
         started: The node's answer to its start.
         was_finished: True if `join` has returned to a finished run, which may need no node.
+        is_resumed: See `Swarm.is_resumed`.
         is_private: True if the model is trained with a privacy budget.
         frozen_copies: The frozen parameters that began as copies of trained ones.
         planned: None unless the member has a plan.
         setup: None unless the member trains.
+        is_unsaved: True while `save_progress` fails.
         model_lock: Serializes steps and weight swaps.
     """
 
@@ -66,11 +70,13 @@ class Member:
     trainer: LoopServer | None
     started: NodeStarted
     was_finished: bool
+    is_resumed: bool
     is_private: bool
     frozen_copies: frozenset[str]
     planned: PlannedRun | None = None
     setup: SetupWatch | None = None
     state: State = State.TRAINING
+    is_unsaved: bool = False
     model_lock: threading.RLock = field(default_factory=threading.RLock)
 
     @property
@@ -103,6 +109,11 @@ class Member:
             )
         return read_run(self.started.run.directory)
 
+    @property
+    def earlier_plans(self) -> tuple[int, ...]:
+        """See `Run`. Only rank 0 knows them."""
+        return self.started.run.earlier_plans if self.started.run else ()
+
     def meet(self, call: str) -> None:
         """Wait until all ranks make this call."""
         if self.loop.ranks is not None:
@@ -127,6 +138,25 @@ class Member:
         may_be = self.is_private and self.planned is not None
         return may_be and self.waiting.with_node(read_privacy, bool)
 
+    def save_progress(self) -> None:
+        """Make the run so far survive a kill, before the script saves its own step count.
+
+        This is a collective call.
+        """
+
+        def save(node: NodeProcess) -> None:
+            saving = node.submit(SaveProgress(has_local_state=self.session.keep_local_state()))
+            deadline = time.monotonic() + node.save_s_max
+            self.waiting.until(lambda: saving.done() or time.monotonic() >= deadline)
+            failure = saving.exception() if saving.done() else "the disk is full or slow"
+            if failure and node.is_running and not self.is_unsaved:
+                line = f"warning: a kill of all members could lose the latest epochs: {failure}"
+                notify(with_hints(line, f"check the disk of {self.arguments.directory}"))
+            self.is_unsaved = bool(failure)
+
+        if self.state is State.TRAINING and self.arguments.trains and self.loop.has_stepped:
+            self.waiting.with_node(save, None)
+
     def log_metrics(self, metrics: Mapping[str, float]) -> None:
         """Show metrics of the shared model in the node's status."""
         # A check evaluates other models too.
@@ -145,6 +175,8 @@ class Member:
             self.planned = PlannedRun(loop, self.waiting, plan)
         if self.arguments.trains:
             self.setup = SetupWatch(loop, self.waiting, plan=plan, is_private=self.is_private)
+            if not (self.arguments.resume_step == "run" and self.earlier_plans):
+                self.setup.skip_if_late()
         else:  # It needs no local model.
             loop.end()
             if self.trainer is not None:
@@ -187,8 +219,7 @@ class Member:
         if self.has_lost_node:
             assert self.node is not None
             raise NotRunning(
-                f"the node has stopped (see {self.node.log_path}); start the script again, which "
-                "resumes the run"
+                f"the node has stopped (see {self.node.log_path}); start the script again"
             )
 
     def check_not_evaluating(self, method: str) -> None:

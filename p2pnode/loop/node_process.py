@@ -18,7 +18,14 @@ from typing import Any, get_args
 from p2pnode.config.config import CUSTOM_LOOP, DEFAULT_SWARM, Config, unused_setting
 from p2pnode.config.invitation import is_invitation
 from p2pnode.config.loading import load
-from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning, P2PNodeError
+from p2pnode.errors import (
+    ConfigError,
+    ControlError,
+    ErrorCode,
+    NotRunning,
+    P2PNodeError,
+    with_hints,
+)
 from p2pnode.ipc.calls import (
     NodeEvent,
     NodeStarted,
@@ -231,8 +238,8 @@ class NodeProcess:
                     self.wake()
             case ["event", name, fields]:
                 match decode_named(name, fields, get_args(NodeEvent)):
-                    case Notice(text):
-                        self._notices.put(printable(text))
+                    case Notice(text, hints):
+                        self._notices.put(with_hints(*map(printable, (text, *hints))))
                     case PaceChanged(pace):
                         self.pace = pace
                     case TermsChanged(terms):

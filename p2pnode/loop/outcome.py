@@ -24,7 +24,7 @@ _EXPLANATIONS = {
     OutcomeReason.ALONE: "no other member has taken part",
     OutcomeReason.NOT_FINITE: "the shared weights are not finite",
     OutcomeReason.LAYERS_CHANGED: "its layers have changed since join()",
-    OutcomeReason.INTERRUPTED: "the run was interrupted, and the next join() resumes it",
+    OutcomeReason.INTERRUPTED: "the run was interrupted, and can be resumed",
 }
 
 

@@ -10,10 +10,12 @@ import math
 import time
 from collections.abc import Callable, Sequence
 
+from p2pnode.errors import with_hints
 from p2pnode.ipc.calls import ApplyArrived, CallMean, ReportSteps
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.outcome import Outcome, OutcomeReason
+from p2pnode.loop.returning import describe_catching_up
 from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.effects import MeanReturned
@@ -29,9 +31,10 @@ COMPARISONS_MAX = 12
 FIRST_PAUSE_S = 0.015
 _NO_RESULT = MeanReturned(values=(), callers=1, is_unanimous=True, unmatched=())
 _COPY_BEST = "if the script saves its best weights now, copy that file from another member"
-RESULT_REPEATED = (
-    "mean() returns what the members got at this step before, but the model may have other weights "
-    f"by now; {_COPY_BEST}"
+RESULT_REPEATED = with_hints(
+    "mean() returns what the members got at this step before, but the model may have other weights",
+    "restore the script's best score after a restart, so that no repeated epoch replaces its file",
+    _COPY_BEST,
 )
 RESULT_UNKNOWN = (
     "mean() returns NaN, because the members' result for this step is no longer known; "
@@ -39,21 +42,16 @@ RESULT_UNKNOWN = (
 )
 
 
-def describe_catching_up(steps: int, first_step: int) -> str:
-    """Return the note for a script that is behind the run."""
-    return (
-        f"this script is at step {steps:,}, but the run is at step {first_step:,}, so its steps "
-        "until then are discarded while the others wait; to skip them, start it with "
-        'resume_step="run" and begin its loop at swarm.steps, or resume from a later checkpoint of '
-        "your own and pass its step as resume_step"
-    )
-
-
 class PlannedRun:
-    """Paces a loop whose plan is `plan` steps."""
+    """Paces a loop whose plan is `plan` steps.
+
+    Attributes:
+        has_unequal_means: True on rank 0 once two means have covered different numbers of members.
+    """
 
     def __init__(self, loop: LoopModel, waiting: Waiting, plan: int) -> None:
         self.plan = plan
+        self.has_unequal_means = False
         self._loop = loop
         self._waiting = waiting
         self._report_steps = min(REPORT_STEPS_MAX, plan // REPORTS_PER_PLAN_MIN)
@@ -120,10 +118,26 @@ class PlannedRun:
                     return unknown
                 if returned.is_repeated:
                     self._warn_once(RESULT_REPEATED)
+                if returned.values and returned.other_callers and not returned.unmatched:
+                    self._warn_of_unequal_means(returned)
                 result += returned.values
             return result if len(result) == len(values) else []
 
         return self._waiting.with_node(call_in_parts, list[float])
+
+    def _warn_of_unequal_means(self, returned: MeanReturned) -> None:
+        fewer, more = sorted((returned.callers, returned.other_callers))
+        is_partial = returned.callers == fewer
+        if is_partial or not self.has_unequal_means:
+            subject = "this mean covers" if is_partial else "an earlier mean covered"
+            self._warn_once(
+                with_hints(
+                    f"{subject} only {fewer} of {more} members, so it is not comparable: a score "
+                    "can rise while the model forgets a site",
+                    "to wait for all members instead, set min_members to the number of sites",
+                )
+            )
+        self.has_unequal_means = True
 
     def agree_on_model(self, copy_model: Callable[[], bytes]) -> bool:
         """Wait for the other members, until all have copied the same shared model.

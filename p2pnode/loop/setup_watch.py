@@ -44,7 +44,10 @@ class SetupWatch(StepHook):
         self._answer: Future[None] | None = None
         self._has_passed = False
         self._hooks = self.install()
-        if loop.steps > RESUMED_STEPS_MAX:
+
+    def skip_if_late(self) -> None:
+        """Compare nothing if the loop resumes after its first steps."""
+        if self._loop.steps > RESUMED_STEPS_MAX:
             self._report(may_wait=False)
 
     def after_step(self, optimizer: Optimizer) -> None:

@@ -12,7 +12,8 @@ from pathlib import Path
 
 from torch import nn
 
-from p2pnode.config.privacy import few_samples_warning
+from p2pnode.config.config import Config
+from p2pnode.config.privacy import EPSILON_MAX, Private, few_samples_warning, parse_private
 from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
 from p2pnode.ipc.calls import (
     AwaitUpdates,
@@ -24,8 +25,13 @@ from p2pnode.ipc.calls import (
 )
 from p2pnode.learning.files.initial_buffers import InitialBuffers
 from p2pnode.learning.privacy.layers import check_private_layers
-from p2pnode.learning.privacy.loop_budget import find_step_counter
+from p2pnode.learning.privacy.loop_budget import (
+    check_spending_is_known,
+    covers_plan,
+    find_step_counter,
+)
 from p2pnode.learning.sharing import select_shared, shared_buffer_names
+from p2pnode.loop import returning
 from p2pnode.loop.arguments import Arguments, check_model
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import LoopModel
@@ -35,7 +41,7 @@ from p2pnode.loop.lifecycle import members_of_this_thread
 from p2pnode.loop.load_watch import LoadWatch
 from p2pnode.loop.member import ALL_ARE_PRIVATE, Member
 from p2pnode.loop.node_process import NodeProcess, load_settings
-from p2pnode.loop.planned import apply_arrived, describe_catching_up
+from p2pnode.loop.planned import apply_arrived
 from p2pnode.loop.sessions.context import LoopContext
 from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.loop.waiting import Waiting
@@ -61,7 +67,7 @@ def start_member(model: nn.Module, arguments: Arguments) -> Member:
     trainer: LoopServer | None = None
     started = NodeStarted(members=None)
 
-    def start_node() -> bool:
+    def start_node() -> tuple[bool, bool]:
         nonlocal trainer, started
         try:
             trainer, started = _start_node(arguments, context, initial, waiting)
@@ -70,10 +76,10 @@ def start_member(model: nn.Module, arguments: Arguments) -> Member:
                 raise
             waiting.attach(None)  # It has no ledger to pass on.
             run = read_run(Path(str(error.subject)))
-            started = NodeStarted(members=None, run=run, is_finished=True)
-        return started.is_finished
+            started = NodeStarted(members=None, run=run, is_resumed=True, is_finished=True)
+        return started.is_finished, started.is_resumed
 
-    was_finished = waiting.on_rank_zero(start_node, bool)
+    was_finished, is_resumed = waiting.on_rank_zero(start_node, tuple[bool, bool])
     _load_starting_point(loop, trainer, initial, is_quiet=arguments.is_quiet or was_finished)
     return Member(
         arguments=arguments,
@@ -84,6 +90,7 @@ def start_member(model: nn.Module, arguments: Arguments) -> Member:
         trainer=trainer,
         started=started,
         was_finished=was_finished,
+        is_resumed=is_resumed or arguments.checkpoint_step > 0,
         is_private=context.counter is not None,
         frozen_copies=context.frozen.copies,
     )
@@ -127,6 +134,7 @@ def _describe_loop(model: nn.Module, arguments: Arguments) -> LoopContext:
         samples=arguments.samples,
         evaluate=arguments.evaluate if ranks is None else None,
         counter=counter,
+        plan=arguments.plan,
     )
 
 
@@ -145,7 +153,8 @@ def _start_node(
         config=settings,
         header=header_with(context.schema.metadata),
         continue_finished=arguments.continue_finished,
-        must_resume=arguments.resume_step not in (0, "run"),
+        resume_step=arguments.resume_step,
+        covers_plan=_check_budget(arguments, context, settings),
         min_members=arguments.min_members,
         timeout_s=arguments.timeout_s,
     )
@@ -164,6 +173,16 @@ def _start_node(
         trainer.close()
         raise
     return trainer, started
+
+
+def _check_budget(arguments: Arguments, context: LoopContext, settings: Config) -> bool:
+    """Return `StartNode.covers_plan`. Raises `ConfigError` if the spent budget is unknown."""
+    if (counter := context.counter) is None:
+        return True
+    private = parse_private(settings.private) or Private(EPSILON_MAX)
+    if arguments.checkpoint_step:
+        check_spending_is_known(counter, private, settings.data_dir, arguments.checkpoint_step)
+    return covers_plan(counter, private, settings.data_dir, arguments.plan)
 
 
 def _is_finished(error: BaseException) -> bool:
@@ -220,7 +239,10 @@ def _catch_up(member: Member, node: NodeProcess) -> int:
         and steps < pace.first_step
         and pace.end_reason is not EndReason.MISSED
     ):
-        notify(describe_catching_up(steps, pace.first_step))
+        if steps:
+            notify(returning.describe_catching_up(steps, pace.first_step))
+        else:
+            notify(returning.describe_old_weights(pace.first_step))
     return steps
 
 
@@ -229,6 +251,9 @@ def _find_first_step(member: Member, node: NodeProcess) -> int:
     arguments = member.arguments
     session = member.session
     stated = None if arguments.resume_step == "run" else arguments.resume_step
+    if member.earlier_plans:
+        with session.reading():
+            session.learner.authors.follow_changed_plan(member.earlier_plans[0])
     published = session.learner.authors.published_steps
     if not arguments.plan:
         return max(member.loop.steps, published) if stated is None else stated
@@ -239,7 +264,9 @@ def _find_first_step(member: Member, node: NodeProcess) -> int:
             return pace.phase is Phase.OVER
         return pace.has_quorum or (stated is not None and stated < pace.first_step)
 
-    report = ReportSteps(published if stated is None else stated, published, is_joining=True)
+    # The others must not advance to a stated step that may yet be refused.
+    steps = published if stated is None else min(stated, max(published, node.pace.first_step))
+    report = ReportSteps(steps, published, is_joining=True)
     node.result_of_joining(node.submit(report))
     member.waiting.for_members(may_begin)
     apply_arrived(node, member.waiting)
@@ -250,8 +277,20 @@ def _find_first_step(member: Member, node: NodeProcess) -> int:
             if pace.end_reason is EndReason.MISSED
             else max(pace.resume_step, session.kept_steps)
         )
+    if stated > pace.first_step and pace.end_reason is not EndReason.MISSED:
+        _check_not_ahead(member, node)
     assert member.trainer is not None, "this is rank 0"
     if member.trainer.budget is not None:
         first_step = arguments.plan if pace.end_reason is EndReason.MISSED else pace.first_step
         member.trainer.budget.check_replay(steps=stated, first_step=first_step, plan=arguments.plan)
     return stated
+
+
+def _check_not_ahead(member: Member, node: NodeProcess) -> None:
+    arguments = member.arguments
+    if (progress := node.read_progress()) is None:
+        return
+    reached = returning.reached_step(progress.members, arguments.plan)
+    if reached or not arguments.continue_finished:  # A continuation may begin at any step.
+        reached = max(reached, member.session.kept_steps)
+        returning.check_not_ahead(arguments.checkpoint_step, reached=reached, plan=arguments.plan)

@@ -151,8 +151,7 @@ class Stepper:
         except (RuntimeError, MemoryError) as error:  # A script might catch it, and go on alone.
             self._lifecycle.abort()
             raise P2PNodeError(
-                f"could not exchange updates ({error}); start the script again, which resumes the "
-                "run",
+                f"could not exchange updates ({error}); start the script again",
                 code=ErrorCode.TRAINER_FAILED,
             ) from error
 
@@ -178,7 +177,9 @@ class Stepper:
         flat = values.flat
         # A trainer would stop at NaN, and has restored its best score anyway.
         unknown = [math.nan] * len(flat) if caller == "script" else flat
-        if member.was_finished or member.state is State.STOPPED:
+        # After a missed end, the model holds the final weights, which fit only the last result.
+        is_last = member.planned is not None and member.loop.steps == member.arguments.plan
+        if member.was_finished or (member.state is State.STOPPED and not is_last):
             if caller == "script" and not self._has_returned_unknown:
                 notify(f"warning: {RESULT_UNKNOWN}")
             self._has_returned_unknown = True
@@ -194,6 +195,8 @@ class Stepper:
         with member.model_lock:
             layout = f"{caller} {values.layout}"
             result = planned.mean(layout, sent, weight, unknown=unknown)
+            if is_last:  # The others may be gone when a restart repeats this call.
+                member.save_progress()
             member.check_node()
         if not result and member.are_all_private():
             raise ConfigError(ALL_ARE_PRIVATE, code=ErrorCode.PRIVACY_UNSUPPORTED, subject="mean")

@@ -145,6 +145,8 @@ class WeightSwap:
         if loop.ranks is None or collective or wait:
             self._member.meet("shared")
             agreed = self._update_shared(wait=wait)
+            if collective or self._member.planned is not None:
+                self._member.save_progress()
             self._member.check_node()
             if collective:  # Or the backlog counts twice, if the script keeps the shared weights.
                 exchange = self._member.waiting.exchange

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.protocols.core.status import DownloadStatus
@@ -29,11 +29,13 @@ class JoinAttempts:
 
     Attributes:
         waiting: Set while the node's startup waits for other members.
+        proceed: Ends that wait, if a person may do so.
         downloads: The download of the initial weights, if it is under way. Its chunks are bytes.
     """
 
     def __init__(self) -> None:
         self.waiting: JoinStatus | None = None
+        self.proceed: Callable[[], None] | None = None
         self.downloads: tuple[DownloadStatus, ...] = ()
         self._failed: set[str] = set()
         self._error: str | None = None
@@ -51,9 +53,12 @@ class JoinAttempts:
         if len(self._failed) < FAILED_MAX:
             self._failed.update(addresses)
 
-    def record_wait(self, access: Access, activity: str) -> None:
+    def record_wait(
+        self, access: Access, activity: str, proceed: Callable[[], None] | None
+    ) -> None:
         """Record what the startup is waiting for, until `end_wait`."""
         self.waiting = JoinStatus(reach=join_reach(access), error=activity)
+        self.proceed = proceed
 
     def end_wait(self) -> None:
         self.waiting = None

@@ -22,7 +22,14 @@ from typing import TYPE_CHECKING, Any, Self
 
 from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.config.swarm_mode import MODELS_MODE
-from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning, P2PNodeError
+from p2pnode.errors import (
+    ConfigError,
+    ErrorCode,
+    NodeStartedByImport,
+    NotRunning,
+    P2PNodeError,
+    with_hints,
+)
 from p2pnode.ipc.errors import TrainerError, log_level_for
 from p2pnode.ipc.messages import DescribeLackOfProgress, Predict, ReadWeights, TrainerSettings
 from p2pnode.network.access.admin import AccessAdmin
@@ -104,6 +111,7 @@ APPLY_STALL_S_MAX = 30.0  # One job takes seconds if the model is large. Not tun
 LEDGER_S_MIN = 0.5  # For the last entries, plus any time left from the final checkpoint.
 GOODBYE_S_MAX = 0.8  # For closing the links.
 CLOSE_S_MAX = 2.3  # For everything except saving the model.
+REPAIR_SETUP_HINT = "correct it, and start again"
 
 
 class Node:
@@ -493,11 +501,12 @@ class Node:
                     self._driver.spawn(self._end_run(self._running))
                 self._follow_pace(pace)
             case SetupChecked(difference) if difference:
-                remedy = "or set sparse.check_setup = false"
+                opt_out = "set sparse.check_setup = false"
+                repair = REPAIR_SETUP_HINT
                 if self._running.intake is not None:
                     samples = self.config.data_dir / SAMPLES_FILE
-                    remedy = f"without {samples} if the stored samples are wrong, {remedy}"
-                self._refusal = setup_mismatch(difference, remedy=remedy)
+                    repair += f", without {samples} if the stored samples are wrong"
+                self._refusal = setup_mismatch(difference, repair=repair, opt_out=opt_out)
                 self._stop_early()
 
     def _follow_pace(self, pace: Pace) -> None:
@@ -505,6 +514,8 @@ class Node:
         has_changed = pace.partners != self._pace.partners
         if has_changed and pace.plan and not pace.has_stopped and self._parts is not None:
             self._parts.jobs.checkpoints.request()
+        if pace.plan and (has_changed or pace.is_frozen != self._pace.is_frozen):
+            self._driver.spawn(self._entry.record_pace(pace))
         self._pace = pace
 
     async def _end_run(self, parts: Components) -> None:
@@ -659,6 +670,16 @@ class Node:
             ConfigError: This member is not waiting for anybody.
             NotRunning: The node is not running.
         """
+        attempts = self._driver.join_attempts
+        if attempts.proceed is not None:
+            attempts.proceed()
+            return []
+        if attempts.waiting is not None:
+            raise ConfigError(
+                "no run has begun, because this member is still alone; to train alone, start it "
+                "again with min_members=1",
+                code=ErrorCode.INVALID_REQUEST,
+            )
         progress = collect_progress(self._running.core.status(time.monotonic()), self.peer_id)
         names = [printable(member.name) for member in progress.members if member.wait]
         if not names and progress.present >= progress.quorum:
@@ -949,12 +970,22 @@ def not_running(state: NodeState) -> NotRunning:
     return NotRunning("the node has stopped; create a new node with the same config, and start it")
 
 
-def setup_mismatch(difference: str, *, remedy: str) -> ConfigError:
+def setup_mismatch(
+    difference: str,
+    *,
+    opt_out: str,
+    repair: str = REPAIR_SETUP_HINT,
+    can_start_over: bool = False,
+) -> ConfigError:
     """Return the error for a `SetupChecked` with a difference."""
+    restart = "stop, and then start at step 0" if can_start_over else NEW_RUN_HINT
     return ConfigError(
-        f"this member's {difference}, and such a difference can ruin the shared model; correct "
-        f"it and start again, {remedy} if it is intended; if the run's value is the wrong "
-        f"one, correct that, and have all members {NEW_RUN_HINT}",
+        with_hints(
+            f"this member's {difference}, and such a difference can ruin the shared model",
+            repair,
+            f"if the run's value is the wrong one, correct that, and have all members {restart}",
+            f"if the difference is intended, {opt_out}",
+        ),
         code=ErrorCode.SETUP_MISMATCH,
         subject="sparse.check_setup",
     )

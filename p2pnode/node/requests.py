@@ -76,11 +76,7 @@ async def handle_request(
         case {"do": "invite" | "ban"} if _is_choosing_run(node):
             return node.admission.do(request)
         case {"do": "proceed"} if _is_choosing_run(node):
-            raise ConfigError(
-                "no run has begun, because this member is still alone; to train alone, start it "
-                "again with min_members=1",
-                code=ErrorCode.INVALID_REQUEST,
-            )
+            return {"without": node.proceed(), "resumes": True}
         case _ if node.state is not NodeState.RUNNING:
             message = f"the node is {node.state}; try again in a moment"
             raise ControlError(message, code=ErrorCode.NODE_NOT_READY)

@@ -27,6 +27,7 @@ class HoldupCause(StrEnum):
     """Why a member waits. Of several causes, the first in this list is shown."""
 
     REFUSED = auto()  # Another member's setup was refused.
+    REPLACED = auto()  # Its node has stopped, and a new member seems to have its checkpoint.
     SILENT = auto()  # Its node has stopped, or does not answer.
     RESTARTING = auto()  # It keeps restarting.
     TOO_FEW = auto()  # Members of the quorum have never come.
@@ -80,6 +81,8 @@ def find_holdup(progress: SwarmProgress, directory: Path, now: float) -> Holdup 
     left_s = _wait_of(last).until - now
     if _wait_of(last).is_released:
         remedy = "other members still wait for it; run `p2pnode proceed` on each, or on the creator"
+    elif cause is HoldupCause.REPLACED:
+        remedy = f"{proceed} stops waiting for the old machine"
     elif progress.present - sum(each.is_stepping for each in members) < progress.quorum:
         message += f"; min_members is {progress.quorum}"
     elif cause in (HoldupCause.REFUSED, HoldupCause.SILENT) and 0 < left_s < math.inf:
@@ -98,6 +101,8 @@ def _wait_of(member: MemberProgress) -> Wait:
 
 def _find_cause(member: MemberProgress, progress: SwarmProgress, now: float) -> HoldupCause:
     wait = _wait_of(member)
+    if wait.may_be_replaced and member.id not in progress.refused:
+        return HoldupCause.REPLACED
     if wait.silent_since is not None or progress.absent_at.get(member.id, math.inf) <= now:
         return HoldupCause.REFUSED if member.id in progress.refused else HoldupCause.SILENT
     if wait.restarts >= CRASH_LOOP_RESTARTS:
@@ -117,6 +122,8 @@ def _describe(member: MemberProgress, cause: HoldupCause, now: float) -> str:
     match cause:
         case HoldupCause.REFUSED:
             return f"was refused {silence} ago"
+        case HoldupCause.REPLACED:
+            return f"stopped at {step}, and seems to have moved to a new machine"
         case HoldupCause.SILENT if wait.silent_since is None:
             return f"is absent, at {step}"
         case HoldupCause.SILENT if not wait.is_heard:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from hashlib import file_digest
 from pathlib import Path
 
@@ -93,15 +93,8 @@ class Checkpoints:
         Raises:
             OSError: The checkpoint doesn't count.
         """
-        note = {
-            **asdict(checkpoint),
-            "sha256": checkpoint.sha256.hex(),
-            "memory": checkpoint.memory.hex(),
-        }
         try:
-            durable.write_atomically(
-                self._note_path(checkpoint.number), add_checksum(DIRECTORY, json.dumps(note))
-            )
+            self._write_note(checkpoint)
         except OSError:
             with suppress(OSError):  # Free the space on a disk that may be full.
                 durable.unlink(self._note_path(checkpoint.number))
@@ -110,6 +103,22 @@ class Checkpoints:
         self.newest = checkpoint
         with suppress(OSError):  # Leftover files are harmless. The next commit retries.
             self._remove_old()
+
+    def replace_memory(self, memory: bytes) -> None:
+        """Replace the core's state in the newest checkpoint. Raises `OSError`."""
+        assert self.newest is not None
+        checkpoint = replace(self.newest, memory=memory)
+        self._write_note(checkpoint)
+        self.newest = checkpoint
+
+    def _write_note(self, checkpoint: Checkpoint) -> None:
+        note = {
+            **asdict(checkpoint),
+            "sha256": checkpoint.sha256.hex(),
+            "memory": checkpoint.memory.hex(),
+        }
+        path = self._note_path(checkpoint.number)
+        durable.write_atomically(path, add_checksum(DIRECTORY, json.dumps(note)))
 
     def keep_only_newest(self) -> None:
         """Remove the fallback, because no further checkpoint will be written. Raises `OSError`."""

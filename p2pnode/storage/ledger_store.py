@@ -125,6 +125,11 @@ class LedgerStore:
             for batch in batches:
                 insert(self._db, "batches", *astuple(batch))
 
+    def find_missing(self, batches: Iterable[SignedBatch]) -> list[SignedBatch]:
+        """Return those of the batches that are not stored."""
+        stored = set(self._db.execute("SELECT log, first FROM batches").fetchall())
+        return [batch for batch in batches if (batch.log, batch.first) not in stored]
+
     def trim(
         self,
         effect: TrimLedger,

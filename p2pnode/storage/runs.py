@@ -37,6 +37,10 @@ INTERRUPTED_RUNS_MAX = 3
 TRAIN_AGAIN_HINT = (
     "to train again, pass another name as run=, or continue_finished=True to go on from its model"
 )
+START_OVER_HINT = "to start over, stop the scripts at all sites, and then start all at step 0"
+FROM_CHECKPOINT_HINT = (
+    "for a new run from the checkpoint, load only its weights and start at step 0, at all sites"
+)
 _SLUG_LENGTH_MAX = 40
 _NUMBER = re.compile(r"[0-9]+")
 
@@ -61,6 +65,11 @@ class Run:
         state: Whether other members have taken part.
         is_finished: True if this member has ended it regularly, and False after an interruption.
         plan: This member's number of steps in a planned run, or else 0.
+        earlier_plans: The other plans that it has had in this run, from the first on.
+        partners: The keys of the members with which it has kept pace.
+        abandoned: The ids of the earlier attempts, which all members have given up for this run.
+        is_successor: True if this member has come with the checkpoint of another machine.
+        is_frozen: True once this member has agreed on the final model with the others.
         final_steps: This member's steps at that end.
         is_planned: True if it has finished as a planned run, or as one that the creator has ended.
         is_final: True if this member has stayed for that end, and so has the final model.
@@ -78,6 +87,11 @@ class Run:
     state: RunState = RunState.JOINING
     is_finished: bool = False
     plan: int = 0
+    earlier_plans: tuple[int, ...] = ()
+    partners: tuple[bytes, ...] = field(default=(), repr=False)
+    abandoned: tuple[bytes, ...] = field(default=(), repr=False)
+    is_successor: bool = False
+    is_frozen: bool = False
     final_steps: int = 0
     is_planned: bool = False
     is_final: bool = False

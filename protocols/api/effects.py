@@ -196,6 +196,7 @@ class MeanReturned:
         non_finite: The names of members with a value that was left out, such as NaN.
         is_repeated: True if the others have made this call earlier. The result is then theirs, or
             has no `callers` if it is no longer known.
+        other_callers: The number of callers of the run's other means, or 0 if all have `callers`.
     """
 
     values: tuple[float, ...]
@@ -204,6 +205,7 @@ class MeanReturned:
     unmatched: tuple[str, ...]
     non_finite: tuple[str, ...] = ()
     is_repeated: bool = False
+    other_callers: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """Record the setup of a run's starter, and refuse to train with a setup that is far from it.
 
-Each member checks only itself, once, and publishes no update until then. So no record can stop a
-member that has begun to publish. A refused member states that in a record, from which the others
+Each member checks only itself, at a start, and publishes no update until then. So no record can
+stop a member while it publishes. A refused member states that in a record, from which the others
 learn of it. It withdraws the record when it has been repaired.
 
 A loop knows its setup only after a few steps, so members may have to wait for the starter's record.
@@ -92,6 +92,7 @@ class SetupSettings:
     Attributes:
         name: An overlong name is truncated.
         is_starter: True if it has started the run.
+        repeats: True if it is compared even though it has published in an earlier start.
         trains: False if it publishes no updates.
         check_setup: If False, it is never refused.
     """
@@ -100,6 +101,7 @@ class SetupSettings:
 
     name: str = ""
     is_starter: bool = False
+    repeats: bool = False
     trains: bool = True
     check_setup: bool = True
 
@@ -123,9 +125,8 @@ class SetupMode(RecordStore[SetupRecord]):
         self._setup: Setup | None = None
         self._statement: Statement | None = None  # None until the decision.
         self._waits_until = math.inf
-        self._compares = (
-            settings.trains and settings.check_setup and not context.model.has_published
-        )
+        is_due = settings.repeats or not context.model.has_published
+        self._compares = settings.trains and settings.check_setup and is_due
         if self._compares and not settings.is_starter:
             self._model.setup_check = SetupCheck.PENDING
         self.restore(context.saved.setups)

@@ -43,7 +43,7 @@ from p2pnode.protocols.rounds.rounds import Rounds
 from p2pnode.protocols.rounds.status import Conflict, DepartureStatus, LedgerStatus
 from p2pnode.protocols.rounds.sum_jobs import SumJobs
 from p2pnode.protocols.sparse.code import SparseCode
-from p2pnode.protocols.wire.entries import EntryCode, EntryRange
+from p2pnode.protocols.wire.entries import EntryCode, EntryRange, SignedBatch
 from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import Message, Pong
@@ -232,6 +232,18 @@ class LedgerMode(LearningMode):
         if self.replicator.adoption.on_probation or not self.ledger.continues(vector):
             return None
         return self.jobs.applied_after(vector)
+
+    def batches_after_checkpoint(self) -> list[SignedBatch] | None:
+        """Return what the saved checkpoint lacks, or None if that is no longer in memory."""
+        vector = self.replicator.checkpoints.vector
+        if self.replicator.adoption.on_probation or not self.ledger.continues(vector):
+            return None
+        saved = {prefix.log: prefix.count for prefix in vector}
+        return [
+            stored.batch
+            for log in self.ledger.live.values()
+            for stored in log.stored[log.index_after(saved.get(log.id, 0)) :]
+        ]
 
     @property
     def settled(self) -> bool:

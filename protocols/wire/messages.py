@@ -195,6 +195,8 @@ class RunNotice(Message):
         finished: The latest runs that the sender has finished, and will not enter again.
         rollback: The order with which the run began, if any.
         is_shared: While choosing, True if the sender has met other members in `run`.
+        starts_over: While choosing, True if the sender is at step 0, and can take its whole plan.
+        abandoned: The earlier attempts that the sender has given up for `run`.
     """
 
     stage: RunStage = RunStage.TRAINING
@@ -206,6 +208,8 @@ class RunNotice(Message):
     rollback: RollbackOrder = NO_ROLLBACK
     kind: RunKind = RunKind.ANY
     is_shared: bool = False
+    starts_over: bool = False
+    abandoned: Annotated[tuple[RunId, ...], Cap(FINISHED_RUNS_MAX)] = ()
 
 
 @message(2)

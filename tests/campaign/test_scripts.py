@@ -38,7 +38,7 @@ def test_the_same_plan_gives_the_same_model() -> None:
             id="replayed steps are published",
         ),
         pytest.param(
-            "p2pnode.node.startup.run_entry.RunEntry._stays_finished",
+            "p2pnode.node.startup.start_rules._Start._stays_finished",
             lambda entry, run: False,
             REQUEUE,
             Check.END,

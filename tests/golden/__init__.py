@@ -142,6 +142,8 @@ def frames() -> dict[str, Message]:
             name="ä" * (RUN_NAME_BYTES_MAX // 2),
             member="a" * RUN_NAME_BYTES_MAX,
             finished=(RUN,) * FINISHED_RUNS_MAX,
+            starts_over=True,
+            abandoned=(RUN,) * FINISHED_RUNS_MAX,
         ),
         "introduction": ForwardJoin(Contact(PEER, ADDRESSES), HOPS_MAX),
         "introduction of nobody's address": ForwardJoin(Contact(PEER, ()), 0),

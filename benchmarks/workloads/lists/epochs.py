@@ -44,7 +44,7 @@ WORKLOADS = {
         story=one_site(Start(stop_at=0.5), site=1),
     ),
     "restart": _workload(
-        title="`cnn`, but one site is killed at 55% and starts over",
+        title="`cnn`, but one site is killed at 55% and repeats its steps",
         recipe=CNN,
         story=restart(at=0.55),
     ),

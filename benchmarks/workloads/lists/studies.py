@@ -89,7 +89,7 @@ WORKLOADS = {
         story=one_site(Start(event=lambda *_: time.sleep(STALL_S), event_at=0.3)),
     ),
     "reboot": _workload(
-        title="one is down for twice the patience at 30%, and starts over",
+        title="one is down for twice the patience at 30%, and repeats its steps",
         story=restart(at=0.3, down_s=2 * PATIENCE_S),
     ),
     "resume": _workload(
@@ -110,7 +110,7 @@ WORKLOADS = {
         story=partial(_overnight, start=RESUMED),
     ),
     "overnight-plain": _with_quorum_of_two(
-        title="the same, but it starts over", story=partial(_overnight, start=Start())
+        title="the same, but it repeats its steps", story=partial(_overnight, start=Start())
     ),
     "too-late": _with_quorum_of_two(
         title="quorum 2; one is killed at 80%, and fetches the model after the end", story=_too_late

@@ -23,8 +23,9 @@ def train(model: nn.Module, member: Member) -> None:
     loader = recipe.loader(member.training, seed=member.seed)
     train_step = recipe.make_train_step(model, plan=member.plan)
     path = member.directory / SAVED
-    best = torch.load(path, weights_only=True)["score"] if path.exists() else -math.inf
     with member.join(model, steps=member.plan) as swarm:
+        has_best = path.exists() and swarm.is_resumed
+        best = torch.load(path, weights_only=True)["score"] if has_best else -math.inf
         mean = member.clock.timed(swarm.mean)
         for _ in range(round(member.start.stop_at * recipe.epochs)):
             model.train()

@@ -31,6 +31,7 @@ _DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
 MERGED_PREFIX = "merged"  # Of the tensors to export, if they are not those that training continues.
 DROPPED_STATE_KEY = "dropped"
 ENDING_STATE_KEY = "ending"  # Which weights a loop was left with, once it has left its run.
+PLAN_STATE_KEY = "plan"  # Of a loop, which may return with another.
 PUBLISHED_STATE_KEY = "published"
 LEDGER_STATE_KEY = "probing"  # In `state`: what a learner needs besides the sum of entries.
 

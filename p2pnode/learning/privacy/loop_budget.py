@@ -24,14 +24,21 @@ from torch.optim.optimizer import (
 )
 
 from p2pnode.config.privacy import EPSILON_MAX, Private
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.hooks.step_hook import trains_any
-from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, History, compute_epsilon, open_budget
+from p2pnode.learning.privacy.budget import (
+    CHECKPOINT_KEY,
+    Budget,
+    History,
+    compute_epsilon,
+    open_budget,
+)
 from p2pnode.learning.privacy.layers import check_private_layers
 from p2pnode.learning.privacy.randomness import unpredictable_generator
 from p2pnode.notices import notify
 from p2pnode.protocols.api.jobs import PrivacySpent
+from p2pnode.storage.directory import BUDGET_FILE
 from p2pnode.storage.runs import data_directory_of
 
 # Each noise level takes time to account for, so after the first 16 they are rounded down to a grid.
@@ -153,6 +160,32 @@ def find_step_counter(model: nn.Module) -> StepCounter | None:
             "subtract its noise"
         )
     return hook
+
+
+def covers_plan(counter: StepCounter, private: Private, data_dir: Path, plan: int) -> bool:
+    """Return True if a node's remaining budget suffices for `plan` more steps."""
+    history = _recorded_steps(counter, private, data_dir) + History({counter.next_step: plan})
+    return compute_epsilon(history, private.delta) <= private.epsilon
+
+
+def check_spending_is_known(
+    counter: StepCounter, private: Private, data_dir: Path, resume_step: int
+) -> None:
+    """Raise `ConfigError` if a script resumes, but its earlier steps are not accounted for."""
+    if private.is_remaining or _recorded_steps(counter, private, data_dir):
+        return
+    message = with_hints(
+        f"the script resumes at step {resume_step:,}, but {data_dir} has no record of the privacy "
+        "budget that those steps have spent",
+        f"copy {BUDGET_FILE} from the old data directory into it",
+        'or state what is left, as in config={"private": {"epsilon": 2, "is_remaining": True}}',
+    )
+    raise ConfigError(message, code=ErrorCode.PRIVACY_CHANGED, subject="private")
+
+
+def _recorded_steps(counter: StepCounter, private: Private, data_dir: Path) -> History:
+    stored = Budget(private, data_dir / BUDGET_FILE).history
+    return stored - counter.saved.get(data_dir.resolve(), History()) + counter.history
 
 
 class LoopBudget:

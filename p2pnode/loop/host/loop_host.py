@@ -69,8 +69,8 @@ class LoopHost(Host):
     def half_dtypes(self) -> Mapping[str, torch.dtype]:
         return self._loop.parameters.half_dtypes
 
-    def start_with(self, unshared: State) -> None:
-        """Keep the tensors that the loop will load, for a checkpoint before the first round."""
+    def keep_unshared(self, unshared: State) -> None:
+        """Keep tensors that peers never receive, for a checkpoint before the next round ends."""
         self.unshared = self.unshared | unshared
 
     def may_publish(self) -> bool:

@@ -86,6 +86,7 @@ class LoopContext:
         samples: Number of local training samples, or 0 if it is unknown.
         evaluate: The user's function, if it may be called during training.
         counter: Counts DP-SGD steps, if the loop trains with differential privacy.
+        plan: See `Arguments`.
     """
 
     loop: LoopModel
@@ -95,3 +96,4 @@ class LoopContext:
     samples: int
     evaluate: Evaluate | None
     counter: StepCounter | None
+    plan: int = 0

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.errors import ConfigError, DiskError, P2PNodeError
 from p2pnode.ipc.calls import (
     ApplyArrived,
     AwaitUpdates,
@@ -27,6 +27,7 @@ from p2pnode.ipc.calls import (
     ReportEvaluation,
     ReportSteps,
     SaveCheckpoint,
+    SaveProgress,
     ShareStatistics,
     StartNode,
     StatisticsRecords,
@@ -38,6 +39,7 @@ from p2pnode.node.components import Components
 from p2pnode.node.for_loop.alert_reporter import AlertReporter
 from p2pnode.node.for_loop.catch_up import CatchUp
 from p2pnode.node.node import Node, not_running, setup_mismatch
+from p2pnode.node.persistence.disk_writer import DISK_ERRORS
 from p2pnode.node.startup.run_entry import RunRequest
 from p2pnode.node.trainers.attached import AttachedLoop, LoopChannel
 from p2pnode.protocols.api.effects import (
@@ -58,6 +60,7 @@ from p2pnode.protocols.api.events import (
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.api.phases import EndReason
 from p2pnode.protocols.records.statistics_mode import StatisticsStatus
+from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.status.alerts import Alert
 from p2pnode.status.node import NodeState
 from p2pnode.status.progress import SwarmProgress, collect_progress
@@ -94,9 +97,10 @@ class LoopNode(Node):
             continue_finished=start.continue_finished,
             min_members=start.min_members,
             timeout_s=start.timeout_s,
-            must_resume=start.must_resume,
+            resume_step=start.resume_step,
+            covers_plan=start.covers_plan,
             header=start.header,
-            notify=lambda text: self._send(Notice(text)),
+            notify=lambda text, *hints: self._send(Notice(text, hints)),
             ask_loop=channel.exchange,
         )
 
@@ -151,6 +155,8 @@ class LoopNode(Node):
                 self._driver.post_event(Finish(will_resume))
             case SaveCheckpoint():
                 await self.checkpoint()
+            case SaveProgress(has_local_state):
+                await self._save_progress(self._running, has_local_state=has_local_state)
             case CreateInvitation():
                 return self.admission.invite()
             case ShareStatistics(statistics):
@@ -187,8 +193,11 @@ class LoopNode(Node):
                 self._mean.set_result(effect)
             case SetupChecked(difference):
                 if difference:  # The loop stops a refused node.
-                    remedy = 'or pass config={"sparse.check_setup": False}'
-                    self._refusal = setup_mismatch(difference, remedy=remedy)
+                    self._refusal = setup_mismatch(
+                        difference,
+                        opt_out='pass config={"sparse.check_setup": False}',
+                        can_start_over=bool(self.config.steps),
+                    )
                 self._setup_checked.set()
 
     def _on_alert(self, alert: Alert) -> None:
@@ -225,6 +234,30 @@ class LoopNode(Node):
             raise
         await entry.begin()
         self._expects_peers = True
+
+    async def _save_progress(self, parts: Components, *, has_local_state: bool) -> None:
+        if failure := parts.disk.failure:  # A write would wait for space, and hold up the run.
+            raise DiskError(failure)
+        try:
+            if has_local_state or not await self._save_updates(parts):
+                await self.checkpoint()
+        except DISK_ERRORS as error:
+            raise DiskError(str(error)) from None
+
+    async def _save_updates(self, parts: Components) -> bool:
+        """Return False if a checkpoint is needed, or is smaller."""
+        ledger = parts.core.mode(LedgerMode)
+        assert ledger is not None, "a loop is in sparse mode"
+        assert parts.ledger_writer is not None
+        batches = ledger.batches_after_checkpoint()
+        checkpoint = parts.disk.store.checkpoints.newest
+        if batches is None or checkpoint is None:
+            return False
+        # A checkpoint also holds the sum, and the database writes each batch twice.
+        if not await parts.ledger_writer.complete(batches, bytes_max=checkpoint.size):
+            return False
+        await parts.checkpoints.save_core_state()
+        return True
 
     async def _save_final_checkpoint(self, parts: Components, settled: bool) -> None:
         """Also fetch the loop's last metrics, with which its learning curve must end."""

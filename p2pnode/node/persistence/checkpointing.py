@@ -73,6 +73,11 @@ class CheckpointWriter:
         )
         await self._disk.run(lambda: self._checkpoints.commit(checkpoint))
 
+    async def save_core_state(self) -> None:
+        """Bring the newest checkpoint's note up to date, without its model. Raises `OSError`."""
+        memory = encode_saved_state(self._saved_state())
+        await self._disk.run(lambda: self._checkpoints.replace_memory(memory))
+
     def status(self) -> CheckpointStatus:
         """Describe the newest checkpoint."""
         last = self._checkpoints.newest

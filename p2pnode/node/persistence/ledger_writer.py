@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -91,6 +91,19 @@ class LedgerWriter:
                 self._in_progress = partial(self._write, self._pending)
                 self._pending = _Write()
                 await self._finish_write()
+
+    async def complete(self, batches: Sequence[SignedBatch], *, bytes_max: int) -> bool:
+        """Store all these batches, whatever the rate limit, unless over `bytes_max` are missing.
+
+        Returns:
+            True if they are durable.
+        """
+        await self.settle()
+        missing = await self._disk.run(partial(self._store.find_missing, batches))
+        if sum(map(_stored_bytes, missing)) > bytes_max:
+            return False
+        await self._disk.run(partial(self._store.append, missing))
+        return True
 
     async def run(self) -> None:
         """Write periodically until canceled."""

@@ -157,8 +157,6 @@ class NodeBuilder:
         disk = await self._open_disk()
         previous_keyring = key_file.load(disk.store.directory)
         access = self._join_swarm(disk)
-        is_creator = isinstance(access, Access) and bool(access.keyring.created)
-        is_new_swarm = is_creator and previous_keyring is None  # So no peer has a ledger yet.
         try:
             mode = access.swarm_mode
             if self._config.base_mode == mode:
@@ -166,7 +164,7 @@ class NodeBuilder:
             self._config = replace(self._config, swarm=access.swarm, mode=mode)
             entry = RunEntry(request, self._config, disk=disk, access=access, driver=self._driver)
             if has_model:
-                parts = await self._build_learner(disk, access, entry, is_new_swarm=is_new_swarm)
+                parts = await self._build_learner(disk, access, entry)
                 return parts, entry
             network = await self._start_network(disk, access)
             run = derived_run_id(f"statistics\n{self._config.run}")
@@ -178,18 +176,16 @@ class NodeBuilder:
             raise
 
     async def _build_learner(
-        self, disk: DiskWriter, access: Access | OpenAccess, entry: RunEntry, *, is_new_swarm: bool
+        self, disk: DiskWriter, access: Access | OpenAccess, entry: RunEntry
     ) -> Components:
         member = None
         async with AsyncExitStack() as starting:
             network = _start_task(self._start_network(disk, access), starting)
-            await entry.find_previous()
+            await entry.read_stored()
             # A custom transport can't download initial weights, so its members start alike.
-            if self._transport_factory is None and entry.must_ask:
+            if not await entry.enter_without_asking(can_ask=self._transport_factory is None):
                 member = self._assemble_without_model(disk, access, await network, entry, run=None)
                 await self._ask_members(member, entry)
-            else:
-                await entry.lead()
             services = await self._start_services(disk, access, entry, network)
             plan = plan_learning(
                 self._config,
@@ -197,10 +193,7 @@ class NodeBuilder:
                 store=disk.store,
                 ready=services.ready,
                 saved_state=services.saved_state,
-                is_new_swarm=is_new_swarm,
-                is_starter=entry.is_starter,
-                min_members=entry.request.min_members,
-                notice=entry.notice,
+                entry=entry,
             )
             entry.on_trainer_ready(services.ready, plan.settings.schema, services.transport)
             if not self._is_loop:  # A loop waits for its partners first.

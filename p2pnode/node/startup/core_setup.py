@@ -17,6 +17,7 @@ from p2pnode.ipc.messages import Ready
 from p2pnode.network.transport import Transport
 from p2pnode.node.persistence.start_number import start_number
 from p2pnode.node.reporting.status import installed_version
+from p2pnode.node.startup.run_entry import RunEntry
 from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, SavedState
 from p2pnode.protocols.api.settings import CoreSettings
@@ -41,7 +42,7 @@ from p2pnode.user_code.modes import mode_settings
 # The default for `local_steps`, which `sparse` mode doesn't use. In `models` mode, early rounds are
 # shorter, and `RoundLength` may lengthen rounds.
 LOCAL_STEPS = 20
-NEW_SWARM_GRACE_S = 0.001  # Effectively zero, but limits must be positive.
+NEW_RUN_GRACE_S = 0.001  # Effectively zero, but limits must be positive.
 _NO_MODEL = Digest(sha256(b"p2pnode/1 no model yet").digest())
 
 
@@ -82,12 +83,9 @@ def plan_learning(
     store: Store,
     ready: Ready,
     saved_state: SavedState,
-    is_new_swarm: bool,
-    is_starter: bool,
-    min_members: int,
-    notice: RunNotice,
+    entry: RunEntry,
 ) -> CorePlan:
-    """Plan the core of a node whose trainer has started. `min_members` is a loop's argument."""
+    """Plan the core of a node whose trainer has started."""
     checkpoint = store.checkpoints.newest
     model = ModelState(
         ready.digest,
@@ -118,16 +116,18 @@ def plan_learning(
             name=info.name if config.share_status else "",
             plan=config.steps,
             patience_s=config.patience_s,
-            min_members=max(min_members, config.min_members),
+            min_members=max(entry.request.min_members, config.min_members),
             trains=not config.evaluate_only,
             is_loop=config.task == CUSTOM_LOOP,
+            is_successor=entry.run.is_successor,
         ),
         StatisticsSettings(info.name),
     ]
     if config.mode == "sparse":
         setup = SetupSettings(
             name=info.name if config.share_status else "",
-            is_starter=is_starter,
+            is_starter=entry.is_starter,
+            repeats=entry.repeats_setup_check,
             trains=not config.evaluate_only,
             check_setup=config.check_setup,
         )
@@ -139,10 +139,8 @@ def plan_learning(
         outline = (*outline, f"{STATISTICS} {ready.channels}")
         schema = with_encoding(schema, outline[-1])
     limits = config.bounds
-    if is_new_swarm and ready.buffer is not None:
-        # Skip the usual wait for peers' ledgers. A new swarm has none, and the program that fills
-        # the `SampleBuffer` is waiting for trained weights.
-        limits = replace(limits, startup_grace_s=NEW_SWARM_GRACE_S)
+    if not entry.may_be_stale:  # It need not wait for a peer's ledger.
+        limits = replace(limits, startup_grace_s=NEW_RUN_GRACE_S)
     settings = CoreSettings(
         swarm=config.swarm,
         schema=schema,
@@ -153,8 +151,8 @@ def plan_learning(
         outline=outline,
         classes=ready.classes,
         traits=ready.traits,
-        run=notice.run,
-        run_notice=replace(notice, stage=RunStage.TRAINING),
+        run=entry.notice.run,
+        run_notice=replace(entry.notice, stage=RunStage.TRAINING),
     )
     return CorePlan(settings, model, saved_state)
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
+from typing import Protocol
 
 from p2pnode.config.units import format_size
 from p2pnode.errors import ConfigError, ErrorCode
@@ -22,6 +23,12 @@ NOTICE_INTERVAL_S = 3.0
 POLL_INTERVAL_S = 0.02
 
 
+class Notify(Protocol):
+    """Shows a line to the user, and what to do about it."""
+
+    def __call__(self, line: str, /, *hints: str) -> None: ...
+
+
 class Patience:
     """One wait.
 
@@ -30,7 +37,7 @@ class Patience:
         timeout_s: How long there may be no progress.
     """
 
-    def __init__(self, notify: Callable[[str], None], timeout_s: float) -> None:
+    def __init__(self, notify: Notify, timeout_s: float) -> None:
         self._notify = notify
         self._timeout_s = timeout_s
         self._progress: tuple[float, ...] = ()  # The furthest so far.
@@ -38,7 +45,9 @@ class Patience:
         self._next_notice_at = time.monotonic() + NOTICE_INTERVAL_S
         self._notice = ""
 
-    def check(self, activity: str, progress: tuple[float, ...] = ()) -> None:
+    def check(
+        self, activity: str, progress: tuple[float, ...] = (), hints: Iterable[str] = ()
+    ) -> None:
         """Report `activity` if it is news. `progress` rises with everything that arrives.
 
         Raises:
@@ -59,7 +68,7 @@ class Patience:
         if now >= self._next_notice_at and activity != self._notice:
             states_limit = not self._notice and math.isfinite(self._timeout_s)
             limit = f" (gives up after {self._timeout_s:g} s without progress)"
-            self._notify(activity + limit if states_limit else activity)
+            self._notify(activity + limit if states_limit else activity, *hints)
             self._notice = activity
             self._next_notice_at = now + NOTICE_INTERVAL_S
 

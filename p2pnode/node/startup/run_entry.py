@@ -1,7 +1,7 @@
 """Take a starting member into a run: resume one, join that of another member, or start one.
 
-The node is online meanwhile, and its core has no model yet. `choose_run` decides from the notices
-that the core collects. A member that needs no decision, such as a daemon that restarts, skips it.
+This collects the facts for `decide_start`, and carries out its decision. If that needs the other
+members' notices, the node goes online first, with a core that has no model yet.
 """
 
 from __future__ import annotations
@@ -18,34 +18,51 @@ from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import file_digest, sha256
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, TypeVar
 
-from p2pnode.config.config import Config
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.config.config import Config, command
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.ipc.messages import FitsRun, PrepareRun, Ready
 from p2pnode.network.access.joining import refusal_hint
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.transport import FetchResult, RunOffer, Transport, WeightsRequest
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.persistence.disk_writer import DiskWriter
+from p2pnode.node.startup import refusals
 from p2pnode.node.startup.patience import (
     CONNECT_S_MAX,
     CONNECT_S_MIN,
     POLL_INTERVAL_S,
+    Notify,
     Patience,
     count_chunks,
     describe_download,
     describe_elsewhere,
     describe_missing,
 )
+from p2pnode.node.startup.start_rules import (
+    Begin,
+    Join,
+    Recall,
+    Refuse,
+    Reported,
+    Resume,
+    Stated,
+    Stored,
+    Unreported,
+    Wait,
+    decide_start,
+    find_previous,
+    propose,
+)
 from p2pnode.notices import printable
 from p2pnode.protocols.api.events import RunChanged
 from p2pnode.protocols.api.jobs import Request
+from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.protocols.membership.rollback import find_successors, has_valid_order
-from p2pnode.protocols.membership.run_choice import Follow, Lead, choose_run
-from p2pnode.protocols.membership.visits import Visitor
+from p2pnode.protocols.membership.run_choice import Follow, is_on_the_way, may_meet
 from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.messages import (
@@ -59,15 +76,12 @@ from p2pnode.protocols.wire.messages import (
     RunStage,
     truncate_text,
 )
+from p2pnode.protocols.wire.quoting import list_names
+from p2pnode.status.holdup import GET_FINAL_MODEL
 from p2pnode.status.node import RefusalKind
 from p2pnode.status.reach import describe_no_response, list_endpoints
 from p2pnode.storage import checkpoints, durable
-from p2pnode.storage.directory import (
-    INITIAL_WEIGHTS_FILE,
-    METADATA_FILE,
-    NEW_RUN_HINT,
-    unusable_directory,
-)
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE, unusable_directory
 from p2pnode.storage.metadata import header_with, stored_metadata
 from p2pnode.storage.runs import (
     Run,
@@ -75,7 +89,6 @@ from p2pnode.storage.runs import (
     archive_old_runs,
     create_run,
     find_run,
-    finished_ids,
     mark_finished,
     read_rollback,
     read_runs,
@@ -86,10 +99,18 @@ from p2pnode.storage.runs import (
 log = logging.getLogger(__name__)
 
 DAEMON_WAIT_S = 60.0  # Without progress. A daemon then trains alone. Not tuned.
+# For the next member to come at step 0, if a quorum could resume without it. Not tuned.
+RETURN_S_MAX = 30.0
 FETCH_RETRY_S = 1.0
 ROLLBACK_POLL_S = 1.0
 # A refusal must persist, because a member that stops during the handshake also seems to refuse.
 REFUSED_S_MIN = 2.0
+
+T = TypeVar("T")
+
+
+def _log(line: str, /, *hints: str) -> None:
+    log.info("%s", with_hints(line, *hints))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,8 +118,7 @@ class RunRequest:
     """How a node enters a run. The defaults are those of a daemon.
 
     Attributes:
-        continue_finished: See `join`, also for `min_members` and `timeout_s`.
-        must_resume: True if a script starts after step 0, which makes no sense in a new run.
+        continue_finished: See `StartNode`, also for the fields up to `covers_plan`.
         header: Holds the metadata that this member proposes, if it has any yet.
         notify: Shows a line to the user.
         ask_loop: Passes a request to the training loop. None for a task, whose model does not exist
@@ -108,9 +128,10 @@ class RunRequest:
     continue_finished: bool = True
     min_members: int = 1
     timeout_s: float = DAEMON_WAIT_S
-    must_resume: bool = False
+    resume_step: int | Literal["run"] = "run"
+    covers_plan: bool = True
     header: bytes = b""
-    notify: Callable[[str], None] = log.info
+    notify: Notify = _log
     ask_loop: Callable[[Request[Any]], Awaitable[Any]] | None = None
 
 
@@ -120,7 +141,7 @@ def derived_run_id(name: str) -> bytes:
 
 
 class RunEntry:
-    """Chooses the run of one start, and keeps its record. Call `find_previous` first.
+    """Chooses the run of one start, and keeps its record. Call `read_stored` first.
 
     Attributes:
         run: The chosen run.
@@ -156,249 +177,204 @@ class RunEntry:
         self._driver = driver
         self._is_loop = request.ask_loop is not None
         self._swarm_id = access.roster.swarm_id
-        self._runs = [run for run in read_runs(config.data_dir) if run.swarm_id == self._swarm_id]
-        self._previous: Run | None = None
+        self._stored = Stored(
+            runs=[run for run in read_runs(config.data_dir) if run.swarm_id == self._swarm_id],
+            is_guest=isinstance(access, Access) and not access.keyring.created,
+        )
+        self._stated = Stated(
+            name=config.run,
+            plan=config.steps,
+            resume_step=request.resume_step,
+            continue_finished=request.continue_finished,
+            min_members=request.min_members,
+            serve=config.serve,
+            is_script=self._is_loop,
+            may_start_over=request.covers_plan,
+            may_begin=not (config.mode == "scalars" and self._stored.is_guest),
+        )
         self._transport: Transport | None = None  # Set while the initial weights are missing.
         self._first_refusals: dict[PeerId, float] = {}
         self._schema = b""
         self._record_lock = asyncio.Lock()
-        self.notice = RunNotice(
-            stage=RunStage.CHOOSING,
-            name=config.run,
-            member=truncate_text(printable(config.name), RUN_NAME_BYTES_MAX)
-            if config.share_status
-            else "",
-            takes_any=not (self._is_loop or config.run),
-            kind=_kind_of(config),
-        )
+        self.notice = self._proposal
 
-    # The run that this member could resume
+    # The facts
 
-    async def find_previous(self) -> None:
-        """Look for the run to resume, unless the other members have moved on.
+    async def read_stored(self) -> None:
+        """Look for the run to which this start may refer."""
+        runs = self._stored.runs
+        run = find_run(runs, None if self._stated.takes_any else self._stated.name)
+        if run is None:
+            return
+        ordered = read_rollback(run).run  # The creator has the run of its own rollback already.
+        run = next((each for each in reversed(runs) if each.id == ordered), run)
+        stored = replace(self._stored, run=run, rollback=read_rollback(run))
+        if find_previous(stored, self._stated) is not None:
+            await asyncio.to_thread(_quarantine_damaged_weights, run)
+            stored = replace(stored, fits=await self._fits(run), has_weights=_has_weights(run))
+        self._stored = stored
+        self.notice = self._proposal
 
-        Raises:
-            ConfigError: There is no run to which this member must return. With the code
-                `RUN_FINISHED` and its directory as the subject: that run is finished, and this
-                member can't pass on its final model.
-        """
-        previous = find_run(self._runs, None if self.notice.takes_any else self._config.run)
-        if previous is not None:  # The creator has the run of its own rollback already.
-            ordered = read_rollback(previous).run
-            previous = next((run for run in reversed(self._runs) if run.id == ordered), previous)
-        if previous is not None and await self._may_resume(previous):
-            self._previous = previous
-            order = read_rollback(previous)
-            self.is_rolled_back = previous.id in order.replaces
-            self.notice = replace(self.notice, name=previous.name)
-            if self._open_run is not None and not self.is_rolled_back:
-                is_shared = previous.state is RunState.SHARED and not previous.is_finished
-                is_shared |= self.request.must_resume
-                self.notice = replace(
-                    self.notice, run=previous.id, rollback=order, is_shared=is_shared
-                )
-        elif self.request.must_resume or self._config.serve:
-            raise self._nothing_to_resume()
-        finished = finished_ids(self._runs, continued=self._previous)
-        finished = tuple(
-            run for run in finished if not (self.is_finished and run == self.notice.run)
-        )
-        self.notice = replace(self.notice, finished=finished[-FINISHED_RUNS_MAX:])
-
-    async def _may_resume(self, run: Run) -> bool:
+    async def _fits(self, run: Run) -> bool:
         request = self.request
-        stays_finished = self._stays_finished(run)
-        if not (request.continue_finished or request.must_resume or stays_finished):
-            was_trial = run.state is RunState.ALONE and request.min_members > 1
-            if run.is_finished or was_trial:
-                return False
-        await asyncio.to_thread(_quarantine_damaged_weights, run)
-        if request.ask_loop is not None and not await request.ask_loop(FitsRun(run.directory)):
-            request.notify(f"not resuming the run '{run.label}', whose model or metadata differs")
-            return False
-        can_serve = run.is_final and not run.is_archived and _has_weights(run)
-        self.is_finished = stays_finished and can_serve
-        if self._config.serve and not self.is_finished:
-            if not (stays_finished and self._is_loop):
-                return False
-            # A sweep goes on to its later runs.
-            request.notify(f"not serving the run '{run.label}', whose ledger is no longer kept")
-        if not self.is_finished and (stays_finished or (run.is_closed and not self._is_loop)):
-            self._check_plan(run)
-            raise ConfigError(
-                f"the run '{run.label}' has ended; to train on, export its model, load that in "
-                f"your task, and {NEW_RUN_HINT}",
-                code=ErrorCode.RUN_FINISHED,
-                subject=str(run.directory),
-            )
-        return True
-
-    def _stays_finished(self, run: Run) -> bool:
-        """Return True if this start must give a finished run's model, and not a new run."""
-        request = self.request
-        if not run.is_finished or run.id in read_rollback(run).replaces:
-            return False
-        if self._config.serve or not self._is_loop:
-            return run.is_planned
-        return not request.continue_finished and (run.keeps_name or request.must_resume)
-
-    def _nothing_to_resume(self) -> ConfigError:
-        place = f"{self._config.data_dir} has no run of this model and name"
-        if self._config.serve:
-            return ConfigError(
-                f"serve is set, but {place} whose end it has seen, or has begun another since; "
-                "leave out serve, or pass on the model with `p2pnode export`",
-                code=ErrorCode.NO_RUN_TO_RESUME,
-                subject="serve",
-            )
-        return ConfigError(
-            f"the script resumes after step 0, but {place} that it can return to; pass the "
-            "data_dir and the run of its last start, or load only the weights and start at step 0",
-            code=ErrorCode.NO_RUN_TO_RESUME,
-            subject="resume_step",
-        )
-
-    def _check_plan(self, run: Run) -> None:
-        steps = self._config.steps
-        if run.plan and steps and run.plan != steps:
-            raise ConfigError(
-                f"this member has planned {run.plan:,} steps in the run '{run.label}', but now "
-                f"{steps:,}; after a restart, steps must still be those of the whole run; for "
-                f"another plan, {NEW_RUN_HINT}",
-                code=ErrorCode.CONFLICTING_SETTINGS,
-                subject="steps",
-            )
-
-    @property
-    def _open_run(self) -> Run | None:
-        """The previous run, if this member can enter it again."""
-        previous = self._previous
-        return previous if previous and (self.is_finished or not previous.is_closed) else None
-
-    @property
-    def must_ask(self) -> bool:
-        """True if the other members have a say in the choice."""
-        access = self._access
-        if not isinstance(access, Access) or access.is_alone:
-            return False
-        if self.is_rolled_back or self.is_finished:  # A finished run may have been rolled back.
+        if request.ask_loop is None or await request.ask_loop(FitsRun(run.directory)):
             return True
-        previous = self._previous
-        is_open = previous is not None and not previous.is_closed and _has_weights(previous)
-        if previous is not None and is_open and self.request.continue_finished:
-            # A guest that has met nobody may have guessed the run, or its weights.
-            return previous.state is RunState.ALONE and not access.keyring.created
-        return self._is_loop or bool(access.join or self._disk.store.peers())
+        request.notify(f"not resuming the run '{run.label}', whose model or metadata differs")
+        return False
+
+    @property
+    def _proposal(self) -> RunNotice:
+        config = self._config
+        name = truncate_text(printable(config.name), RUN_NAME_BYTES_MAX)
+        notice = propose(self._stored, self._stated)
+        return replace(notice, member=name if config.share_status else "", kind=_kind_of(config))
+
+    @property
+    def _previous(self) -> Run | None:
+        return find_previous(self._stored, self._stated)
 
     @property
     def is_starter(self) -> bool:
         """True if this member has started the run. A creator resumes the run of its rollback."""
-        is_creator = isinstance(self._access, Access) and bool(self._access.keyring.created)
-        return not self.has_leader and (is_creator or not self.is_resumed)
+        return not self.has_leader and (self._is_creator or not self.is_resumed)
+
+    @property
+    def may_be_stale(self) -> bool:
+        """False if no peer has updates yet. A guest daemon may have guessed the id of their run."""
+        return self.has_leader or self.is_resumed or not (self._is_loop or self._is_creator)
+
+    @property
+    def repeats_setup_check(self) -> bool:
+        """True if the user may have edited the script since it passed that check."""
+        return self._stated.resume_step == 0 or bool(self.run.earlier_plans)
+
+    @property
+    def _is_creator(self) -> bool:
+        return isinstance(self._access, Access) and not self._stored.is_guest
 
     # Choosing
 
-    async def lead(self, *, resumes: bool = True) -> None:
-        """Resume the previous run if there is one, or else start a run from the own weights."""
-        previous = self._previous if resumes else None
-        self.has_leader = False
-        self._transport = None
-        if previous is not None and previous is self._open_run:
-            await self._open(previous.name, previous.id, known=previous)
-            return
-        name = self.notice.name
-        run_id = secrets.token_bytes(RUN_BYTES) if self._is_loop else derived_run_id(name)
-        await self._open(name, run_id, continued=previous)
+    def _decide(self, reported: Reported | Unreported) -> Resume | Begin | Join | Follow | Wait:
+        decision = decide_start(self._stored, self._stated, reported)
+        if isinstance(decision, Refuse):
+            raise refusals.explain(decision, self._stored.run, self._stated, self._config.data_dir)
+        if isinstance(decision, Recall):
+            if self._stated.serve:
+                label = decision.run.label
+                self.request.notify(
+                    f"not serving the run '{label}', whose ledger is no longer kept"
+                )
+            raise refusals.has_ended(decision.run)
+        return decision
+
+    async def enter_without_asking(self, *, can_ask: bool) -> bool:
+        """Enter a run and return True, unless the other members have a say in the choice.
+
+        Raises:
+            ConfigError: The start is refused. With the code `RUN_FINISHED` and its directory as the
+                subject: the run is finished, and this member can't pass on its final model.
+        """
+        access = self._access
+        can_ask &= isinstance(access, Access) and not access.is_alone
+        knows_members = self._is_loop or self._previous or access.join or self._disk.store.peers()
+        decision = self._decide(
+            Unreported.NOT_ASKED if can_ask and knows_members else Unreported.NOBODY
+        )
+        if not isinstance(decision, Resume | Begin):
+            return False
+        await self._lead(decision)
+        return True
 
     async def ask_members(self, transport: Transport) -> None:
         """Choose a run together with the members that are online. The driver must have a core.
 
         Raises:
-            ConfigError: A training loop was refused or has waited in vain, or the model is too
-                large.
+            ConfigError: The start is refused, a training loop has waited in vain, or the model is
+                too large.
         """
-        proposal = self.notice
         patience = Patience(self.request.notify, self.request.timeout_s)
         try:
-            while isinstance(choice := await self._wait_for_choice(patience), Follow):
-                if await self._follow(choice.leader, transport):
+            while isinstance(decision := await self._wait_for_decision(patience), Join):
+                if await self._join(decision, transport):
                     return
-                self._announce(proposal)
-                patience.check(f"waiting for the run's weights from {choice.leader.name}")
+                self._announce(self._proposal)
+                patience.check(f"waiting for the run's weights from {decision.leader.name}")
                 await asyncio.sleep(FETCH_RETRY_S)
+            await self._lead(decision)
         except ConfigError as error:
             if self._is_loop or error.code is not ErrorCode.JOIN_TIMED_OUT:
                 raise
             log.warning("%s; training alone", error)
-            choice = Lead(resumes=True, followers=0)
+            await self.enter_without_asking(can_ask=False)
         finally:
             self._driver.join_attempts.end_wait()
-        await self.lead(resumes=choice.resumes or not proposal.run)
-        if not choice.followers:
+        visitors = self._driver.snapshot().visitors
+        if not any(is_on_the_way(self.notice, visitor) for visitor in visitors):
             self.may_have_peers = False
-            for line in describe_elsewhere(self.notice, self._driver.snapshot().visitors):
+            for line in describe_elsewhere(self.notice, visitors):
                 self.request.notify(printable(line))
 
-    async def _wait_for_choice(self, patience: Patience) -> Follow | Lead:
+    def _decline_to_start_over(self) -> None:
+        self._stated = replace(self._stated, may_start_over=False)
+        self._announce(self._proposal)
+
+    async def _wait_for_decision(self, patience: Patience) -> Resume | Begin | Join:
         access = self._access
-        assert isinstance(access, Access), "see must_ask"
+        assert isinstance(access, Access), "an open swarm is not asked"
+        return_s = min(RETURN_S_MAX, self._config.patience_s, self.request.timeout_s / 2)
         started_at = time.monotonic()
+        arrivals = {access.peer: started_at}
         while True:
+            now = time.monotonic()
             core = self._driver.snapshot()
-            choice = self._choose(access, core.visitors)
-            activity = ""
-            if isinstance(choice, Follow):
-                if choice.leader.notice.stage is RunStage.TRAINING:
-                    return choice
-                activity = f"waiting for {choice.leader.name} to start the run"
-            elif self._is_newcomer and not core.visitors:
-                activity = f"waiting for a member of the swarm: {self._find_obstacle(access)}"
-            elif self._needs_creator(access):
-                check_not_refused(self._driver)
-                activity = "waiting for the swarm's creator to start the run"
-            elif not choice.followers and not choice.resumes and self.request.min_members > 1:
-                self._check_not_banned()
-                activity = self._describe_wait_for_partner(core)
-            elif self._has_heard_all(core, time.monotonic() - started_at):
-                return choice
-            if activity:
-                self._driver.join_attempts.record_wait(access, activity)
-                patience.check(activity)
+            for visitor in core.visitors:
+                arrivals.setdefault(visitor.peer, now)
+            reported = Reported(
+                me=access.peer,
+                roster=access.roster,
+                visitors=core.visitors,
+                has_heard_all=self._has_heard_all(core, now - started_at),
+                expects_more=now < max(arrivals.values()) + return_s,
+            )
+            decision = self._decide(reported)
+            if isinstance(decision, Resume | Begin | Join):
+                self._driver.join_attempts.proceed = None
+                return decision
+            if lines := self._describe_wait(decision, access, core):
+                activity, *hints = lines
+                proceed = self._decline_to_start_over if decision is Wait.RETURN else None
+                self._driver.join_attempts.record_wait(access, activity, proceed)
+                patience.check(activity, hints=hints)
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _choose(self, access: Access, visitors: Sequence[Visitor]) -> Follow | Lead:
-        """Apply `choose_run` to the visitors that no rollback rules out as partners."""
-        roster = access.roster
-        notice = self.notice
-        previous = self._previous
-        partners = [] if previous is None else find_successors(previous.id, visitors, roster)
-        if self.is_finished and not partners:
-            return Lead(resumes=True, followers=0)
-        if partners or self.is_rolled_back:
-            notice = replace(notice, is_shared=False)
-        else:
-            replaced = notice.rollback.replaces
-            must_return = notice.is_shared and bool(notice.name or self.request.must_resume)
-            for visitor in visitors:
-                other = visitor.notice
-                if must_return and notice.run in other.finished:  # It may yet serve the result.
-                    continue
-                if other.run in replaced and other.stage is RunStage.CHOOSING:  # It will follow.
-                    other = replace(other, run=b"", is_shared=False)
-                if other.run not in replaced and not find_successors(other.run, visitors, roster):
-                    partners.append(replace(visitor, notice=other))
-        return choose_run(Visitor(peer=access.peer, notice=notice), partners, list(roster.members))
+    def _describe_wait(self, wait: Follow | Wait, access: Access, core: CoreStatus) -> list[str]:
+        """Return a line and its hints, if any. Raises `ConfigError` if waiting cannot help."""
+        match wait:
+            case Follow(leader):
+                return [f"waiting for {leader.name} to start the run"]
+            case Wait.ADMISSION:
+                return [f"waiting for a member of the swarm: {self._find_obstacle(access)}"]
+            case Wait.CREATOR:
+                check_not_refused(self._driver)
+                return ["waiting for the swarm's creator to start the run"]
+            case Wait.PARTNER:
+                self._check_not_banned()
+                return [self._describe_wait_for_partner(core)]
+            case Wait.RETURN:
+                self._check_not_banned()
+                return self._describe_wait_for_return(core)
+            case Wait.REPORTS:
+                return []
 
-    @property
-    def _is_newcomer(self) -> bool:
-        """True for an invited loop that has not been in any run of this swarm."""
-        is_guest = isinstance(self._access, Access) and not self._access.keyring.created
-        return self._is_loop and is_guest and not self._runs
-
-    def _needs_creator(self, access: Access) -> bool:
-        """Only the creator calibrates the step sizes of a new run in `scalars` mode."""
-        is_new_run = self._previous is None or not _has_weights(self._previous)
-        return self._config.mode == "scalars" and is_new_run and not access.keyring.created
+    def _describe_wait_for_return(self, core: CoreStatus) -> list[str]:
+        here = [each.name for each in core.visitors if may_meet(self.notice, each)]
+        others = f"members other than {list_names(here)}" if here else "other members"
+        proceed = command("proceed", self._config.data_dir)
+        return [
+            f"waiting for the interrupted run's {others}; it starts over if all come at step 0",
+            f"to resume it instead, run {proceed}",
+            *([] if here else [f"the run may have ended: {GET_FINAL_MODEL}"]),
+        ]
 
     def _describe_wait_for_partner(self, core: CoreStatus) -> str:
         text = describe_missing(self.notice, core.visitors, 1, self.request.min_members)
@@ -439,18 +415,44 @@ class RunEntry:
 
     # Entering
 
-    async def _follow(self, leader: Visitor, transport: Transport) -> bool:
-        """Enter the run of `leader`. Return False if its weights or its metadata did not arrive."""
-        self._check_kind(leader.notice.run)
-        same = [
-            run for run in self._runs if (run.id, run.schema) == (leader.notice.run, leader.schema)
-        ]
-        known = same[-1] if same and not same[-1].is_closed else None
+    async def _lead(self, decision: Resume | Begin) -> None:
+        self.has_leader = False
+        self._transport = None
+        if isinstance(decision, Resume):
+            self.is_finished = decision.is_finished
+            await self._reopen(decision.run)
+            await self._prepare_loop()
+            return
+        name = self.notice.name
+        run_id = secrets.token_bytes(RUN_BYTES) if self._is_loop else derived_run_id(name)
+        await self._create(name, run_id, abandoned=decision.abandoned)
+        await self._prepare_loop(await self._find_starting_weights(decision))
+
+    async def _find_starting_weights(self, begin: Begin) -> Path | None:
+        """Return the file that takes the place of the member's own weights, if any."""
+        if begin.abandoned is not None and self._stated.continue_finished:
+            path = begin.abandoned.directory / INITIAL_WEIGHTS_FILE
+            return path if self._stored.has_weights else None
+        if begin.continued is None:
+            return None
+        if not self._config.steps:  # A plan counts from 0, not from the old run's steps.
+            await self._on_disk(partial(_copy_checkpoints, begin.continued, self.run))
+        return await self._on_disk(partial(_find_final_model, begin.continued))
+
+    async def _join(self, join: Join, transport: Transport) -> bool:
+        """Enter a leader's run. Return False if its weights or its metadata did not arrive."""
+        leader = join.leader.notice
+        known = join.known
+        self._check_kind(leader.run)
         self.has_leader = True
         self._transport = None if known is not None and _has_weights(known) else transport
-        is_ordered = has_valid_order(leader, self._access.roster)
-        order = leader.notice.rollback if is_ordered else NO_ROLLBACK
-        await self._open(leader.notice.name, leader.notice.run, known=known, order=order)
+        if known is not None:
+            await self._reopen(known)
+        else:
+            is_ordered = has_valid_order(join.leader, self._access.roster)
+            order = leader.rollback if is_ordered else NO_ROLLBACK
+            await self._create(leader.name, leader.run, abandoned=join.abandoned, order=order)
+        await self._prepare_loop()
         result = await self._fetch(is_header_only=not self._is_loop)
         return result is not FetchResult.UNAVAILABLE
 
@@ -547,43 +549,59 @@ class RunEntry:
             await asyncio.wait((download,))
             attempts.end_download()
 
-    async def _open(
+    async def _reopen(self, run: Run) -> None:
+        self.is_resumed = True
+        self._announce_start(run.name, run.id, read_rollback(run), run.abandoned)
+        plan = self._config.steps
+        if run.plan and plan not in (0, run.plan) and not run.is_finished:
+            earlier_plans = tuple(dict.fromkeys((*run.earlier_plans, run.plan)))
+            run = replace(run, plan=plan, earlier_plans=earlier_plans)
+            await self._on_disk(partial(save_run, run))
+        self.run = run
+
+    async def _create(
         self,
         name: str,
         run_id: bytes,
         *,
-        known: Run | None = None,
-        continued: Run | None = None,
+        abandoned: Run | None,
         order: RollbackOrder = NO_ROLLBACK,
     ) -> None:
-        """Use the directory of a `known` run, or create one, in which an archived run may go on."""
-        self.is_finished &= known is self._previous
-        if known is not None:
-            self._check_plan(known)
-        elif self.request.must_resume and not self.request.continue_finished:
-            raise self._nothing_to_resume()
-        self._order = order if known is None else read_rollback(known)
-        origin = self._order if self._order.run == run_id else NO_ROLLBACK
-        notice = replace(self.notice, name=name, run=run_id, takes_any=False, rollback=origin)
-        self._announce(replace(notice, stage=RunStage.STARTING))
-        self.is_resumed = known is not None
+        self.is_resumed = False
+        attempts = (*abandoned.abandoned, abandoned.id)[-FINISHED_RUNS_MAX:] if abandoned else ()
+        self._announce_start(name, run_id, order, attempts)
         data_dir = self._config.data_dir
         create = partial(create_run, data_dir, name=name, run_id=run_id, swarm_id=self._swarm_id)
-        final_model = None
+        is_successor = self._stated.has_checkpoint and self._previous is None
+        run = await self._on_disk(create)
+        self.run = replace(run, abandoned=attempts, is_successor=is_successor)  # See `record`.
+        if order.run:
+            await self._on_disk(partial(save_rollback, self.run, order))
+
+    async def _on_disk(self, work: Callable[[], T]) -> T:
         try:
-            self.run = await self._disk.run(create) if known is None else known
-            if known is None and order.run:
-                await self._disk.run(partial(save_rollback, self.run, order))
-            if continued is not None:
-                if not self._config.steps:  # A plan counts from 0, not from the old run's steps.
-                    await self._disk.run(partial(_copy_checkpoints, continued, self.run))
-                final_model = await self._disk.run(partial(_find_final_model, continued))
+            return await self._disk.run(work)
         except OSError as error:
-            raise unusable_directory(data_dir, error) from None
-        if self.request.ask_loop is not None:
-            await self.request.ask_loop(
-                PrepareRun(self.run.directory, final_model, has_leader=self.has_leader)
-            )
+            raise unusable_directory(self._config.data_dir, error) from None
+
+    async def _prepare_loop(self, weights: Path | None = None) -> None:
+        if (ask_loop := self.request.ask_loop) is not None:
+            await ask_loop(PrepareRun(self.run.directory, weights, has_leader=self.has_leader))
+
+    def _announce_start(
+        self, name: str, run_id: bytes, order: RollbackOrder, abandoned: tuple[bytes, ...]
+    ) -> None:
+        self._order = order
+        notice = replace(
+            self.notice,
+            stage=RunStage.STARTING,
+            name=name,
+            run=run_id,
+            takes_any=False,
+            rollback=order if order.run == run_id else NO_ROLLBACK,
+            abandoned=abandoned,
+        )
+        self._announce(notice)
 
     def _announce(self, notice: RunNotice) -> None:
         self.notice = notice
@@ -611,8 +629,19 @@ class RunEntry:
         if not _has_weights(self.run):  # Members can still ask for the run's metadata.
             metadata = stored_metadata(self.run.directory) or Metadata.of({})
             transport.offer = replace(transport.offer, path=None, header=header_with(metadata))
+        self._report_left_run()
+
+    def _report_left_run(self) -> None:
         previous = self._previous
-        if previous is not None and not previous.is_closed and previous != self.run:
+        if previous is None or previous.is_closed or previous.directory == self.run.directory:
+            return
+        if previous.id in self.run.abandoned:
+            export = f"export earlier.safetensors --run {previous.directory.name}"
+            self.request.notify(
+                "starting over, because all members of the interrupted run are at step 0",
+                f"to get its model, run {command(export, self._config.data_dir)}",
+            )
+        else:
             self.request.notify(
                 f"not resuming the run '{previous.label}', because the other members are in "
                 f"another run; its model stays in {previous.directory}"
@@ -644,6 +673,16 @@ class RunEntry:
             run = replace(self.run, state=state, is_finished=False, schema=self._schema)
             run = replace(run, plan=self._config.steps or run.plan)
             await self._disk.retry_until_written(partial(self._save, run))
+
+    async def record_pace(self, pace: Pace) -> None:
+        """Save what decides whether the run may start over."""
+        async with self._record_lock:
+            partners = tuple(sorted({*self.run.partners, *pace.partners}))
+            run = replace(
+                self.run, partners=partners, is_frozen=self.run.is_frozen or pace.is_frozen
+            )
+            if run != self.run and not self.is_finished:
+                await self._disk.retry_until_written(partial(self._save, run))
 
     async def finish(self, steps: int, members: Sequence[Contribution]) -> None:
         """Record that this member has the final model, after this many steps of its own."""

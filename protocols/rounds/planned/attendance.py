@@ -9,6 +9,8 @@ A member is *present* while its node sends records, however busy its script is. 
 
 The *quorum* counts the members that train, and are present or have finished. Without a quorum,
 absent members are still waited for. A ban or a release caps the quorum at the remaining members.
+A *successor* is a new member with the checkpoint of another, and both count as one. That claim can
+only cancel its author's own place in the quorum, and ends no wait.
 
 Any member's release of an offline member holds for all. Only the creator's holds for a member that
 is connected, because the others would otherwise go on without it on one member's word.
@@ -74,6 +76,14 @@ class Member:
         return self.is_silent or self.record.has_left
 
 
+@dataclass(frozen=True, slots=True)
+class _Succession:
+    """Successors and the members that they may replace, which are only `sites` sites together."""
+
+    members: frozenset[PeerId]
+    sites: int
+
+
 class Attendance:
     """Applies the rules in the module docstring. Call `update` after each change.
 
@@ -97,6 +107,7 @@ class Attendance:
         self._patience_s = max(PATIENCE_S_MIN, patience_s)
         self._silence_s = min(SILENCE_S, self._patience_s)
         self._size = min_members  # The run's members that train, including those still to come.
+        self._successions: set[_Succession] = set()
         self._has_published = False  # Since this node's start.
 
     # Changes
@@ -228,14 +239,21 @@ class Attendance:
             member.behind_since = min(member.behind_since, now)
 
     def _count(self, own: ProgressRecord, records: list[ProgressRecord]) -> None:
+        trainers = self._trainers
+        counted = {member.record.author for member in trainers if _counts(member)}
+        if own.trains:
+            counted.add(own.author)
+        self._successions = _find_successions([*records, *self.banned.values()])
+        doubles = sum(
+            max(0, len(each.members & counted) - each.sites) for each in self._successions
+        )
         banned = sum(record.trains for record in self.banned.values())
-        self._size = banned + sum(record.trains for record in records)
+        self._size = banned + sum(record.trains for record in records) - doubles
         if not any(record.waives_newcomers for record in records):
             self._size = max(self._size, self._min_members)
-        trainers = self._trainers
         lost = sum(member.is_released and not _counts(member) for member in trainers)
         needed = min(self._min_members, self._size - banned - lost)
-        self.present = own.trains + sum(map(_counts, trainers))
+        self.present = len(counted) - doubles
         self.quorum = needed if self._min_members > 1 and not own.is_frozen else 0
 
     # Results
@@ -273,6 +291,15 @@ class Attendance:
                 or (waits_for_all and member.record.is_stepping and not member.is_released)
             )
         ]
+
+    def may_be_replaced(self, member: Member) -> bool:
+        """Return True if a member is offline, and a successor seems to have taken its place."""
+        offline = {peer for peer, each in self.members.items() if each.is_offline}
+        return member.is_offline and any(
+            member.record.author in each.members
+            and len(each.members - offline - self.banned.keys()) >= each.sites
+            for each in self._successions
+        )
 
     def rivals(self, ledger: bytes) -> list[Member]:
         """Return the members that may have ended the run with another ledger, if they are too many.
@@ -336,6 +363,24 @@ class Attendance:
     @property
     def _trainers(self) -> list[Member]:
         return [member for member in self.members.values() if member.record.trains]
+
+
+def _find_successions(records: list[ProgressRecord]) -> set[_Succession]:
+    """A predecessor has the name of its successor, or if nobody has, at least its plan."""
+    trainers = [record for record in records if record.trains]
+    successions = set()
+    for successor in (record for record in trainers if record.is_successor):
+        group = [each for each in trainers if each.name == successor.name]
+        if len(group) == 1:
+            group = [each for each in trainers if each.plan == successor.plan]
+        sites = max(1, sum(not each.is_successor for each in group))
+        successions.add(_Succession(frozenset(each.author for each in group), sites))
+    # A group within another would count its successor twice.
+    return {
+        each
+        for each in successions
+        if not any(each.members < other.members for other in successions)
+    }
 
 
 def _counts(member: Member) -> bool:

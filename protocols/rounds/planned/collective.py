@@ -54,11 +54,17 @@ class Collective:
         if own.is_finished or not self._may_repeat:
             return replace(own, call=(call,))
         if (past := self.log.find(own, call)).callers:
-            turn.add(self._repeated(past))
+            turn.add(self._repeated(own, past))
             return own
         self._questioned = call
         question = Question(self._new_id(), call.layout, call.span, self._tag)
         return replace(own, question=(question,))
+
+    def recall(self, own: ProgressRecord, event: MeanCalled, steps: int, turn: Turn) -> None:
+        """Answer the call that a script makes after `steps`, although it has missed the end."""
+        script = replace(own, steps=steps, end_reason=EndReason.NONE)
+        call = self.log.make_call(event, script, self._new_id())
+        turn.add(self._repeated(own, self.log.find(script, call)))
 
     def without_answered_call(self, record: ProgressRecord) -> ProgressRecord:
         """Correct another member's record, which states a call until the result has reached it."""
@@ -96,10 +102,10 @@ class Collective:
             asked = question.member if question.member in witnesses else witnesses[0]
             return replace(own, question=(replace(question, member=asked),))
         if result is not None and result.callers:
-            turn.add(self._repeated(result))
-            self.log.add(own.steps, call, result)
+            turn.add(self._repeated(own, result))
+            self.log.add(own, call, result)
         elif is_behind:
-            turn.add(self._repeated(mean.UNKNOWN))
+            turn.add(self._repeated(own, mean.UNKNOWN))
         else:
             own = replace(own, call=(call,))
         return replace(own, question=())
@@ -108,7 +114,7 @@ class Collective:
         """Decide this member's call if that is up to it, or else answer another's question."""
         if own.call and own.end_reason is EndReason.MISSED:
             own = replace(own, call=())
-            turn.add(self._repeated(mean.UNKNOWN))
+            turn.add(self._repeated(own, mean.UNKNOWN))
         elif own.call and self._attendance.has_quorum and not self._pacing.awaited:
             result = mean.decide([caller.call[0] for caller in self._pacing.callers()])
             own = self._return(replace(own, result=(result,)), result, turn)
@@ -138,20 +144,32 @@ class Collective:
             is_unanimous=result.is_unanimous,
             unmatched=_names(each for each in callers if tag_of(each.author) not in tags),
             non_finite=_names(each for each in records if tag_of(each.author) in non_finite_tags),
+            other_callers=self._other_callers(own, result),
         )
         turn.add(returned)
         if not own.is_finished:
-            self.log.add(own.steps, own.call[0], result)
+            self.log.add(own, own.call[0], result)
         return replace(own, call=())
 
-    def _repeated(self, result: Result) -> MeanReturned:
+    def _repeated(self, own: ProgressRecord, result: Result) -> MeanReturned:
         return MeanReturned(
             values=mean.unpack_values(result.values),
             callers=result.callers,
             is_unanimous=result.is_unanimous,
             unmatched=(),
             is_repeated=True,
+            other_callers=self._other_callers(own, result),
         )
+
+    def _other_callers(self, own: ProgressRecord, result: Result) -> int:
+        """The first mean of a run is compared with the members that have trained until then."""
+        means = (past for past in self.log.past if past.steps and past.result.values)
+        counts = {past.result.callers for past in means}
+        if not counts:
+            records = (own, *self._attendance.records)
+            trainers = [each for each in records if each.makes_calls and each.counted_steps]
+            counts = {max(result.callers, sum(not each.is_successor for each in trainers))}
+        return max(counts - {result.callers}, default=0)
 
     def _new_id(self) -> bytes:
         size = CALL_ID_BYTES - TAG_BYTES

@@ -44,9 +44,10 @@ UNKNOWN = Result(calls=(), values=b"", is_unanimous=True, callers=0)
 
 @dataclass(frozen=True, slots=True)
 class PastResult:
-    """The result of a call that this member has made after `steps` steps; see `Call`."""
+    """The result of a call that this member has made after `steps` steps of `plan`; see `Call`."""
 
     steps: Steps
+    plan: Span
     layout: Layout
     span: Span
     result: Result
@@ -59,9 +60,8 @@ class CallLog:
         past: The latest results, oldest first.
     """
 
-    def __init__(self, plan: int, past: Iterable[PastResult]) -> None:
+    def __init__(self, past: Iterable[PastResult]) -> None:
         self.past = list(past)
-        self._plan = plan
         self._last_steps = 0
         self._span = 1
         self._calls_at_step = Counter[str]()
@@ -84,10 +84,10 @@ class CallLog:
             values=pack_values(event.values),
         )
 
-    def add(self, steps: int, call: Call, result: Result) -> None:
+    def add(self, own: ProgressRecord, call: Call, result: Result) -> None:
         """Keep the result of a call."""
         result = replace(result, calls=(), non_finite=())
-        self.past.append(PastResult(steps, call.layout, call.span, result))
+        self.past.append(PastResult(own.steps, max(1, own.plan), call.layout, call.span, result))
         del self.past[:-PAST_RESULTS_MAX]
         excess = sum(len(each.result.values) for each in self.past) - PAST_VALUE_BYTES_MAX
         while excess > 0:
@@ -95,9 +95,9 @@ class CallLog:
 
     def find(self, asker: ProgressRecord, call: Call | Question) -> Result:
         """Return the result of the earlier call that a member repeats, or `UNKNOWN`."""
-        for past in reversed(self.past if asker.plan and self._plan else ()):
-            tolerance = min(past.span / self._plan, call.span / asker.plan) / 2
-            is_near = abs(past.steps / self._plan - asker.position) < tolerance
+        for past in reversed(self.past if asker.plan else ()):
+            tolerance = min(past.span / past.plan, call.span / asker.plan) / 2
+            is_near = abs(past.steps / past.plan - asker.position) < tolerance
             if is_near and past.layout == call.layout:
                 return past.result
         return UNKNOWN

@@ -39,6 +39,7 @@ from p2pnode.protocols.rounds.planned.progress import (
     POSITION_UNITS,
     START_MAX,
     ProgressRecord,
+    convert_steps,
 )
 from p2pnode.protocols.rounds.planned.saved import SavedProgress, decode_progress, encode_progress
 from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus, Wait
@@ -83,6 +84,7 @@ class ProgressSettings:
         trains: False if it publishes no updates.
         is_loop: True if the user's loop takes the steps. It posts `LoopAdvanced` and `Finish`, and
             may exceed its plan. Otherwise the core ends the training.
+        is_successor: See `ProgressRecord`.
     """
 
     mode: ClassVar[str] = "progress"
@@ -93,6 +95,7 @@ class ProgressSettings:
     min_members: int = 1
     trains: bool = True
     is_loop: bool = False
+    is_successor: bool = False
 
 
 class ProgressMode(RecordStore[ProgressRecord]):
@@ -115,12 +118,14 @@ class ProgressMode(RecordStore[ProgressRecord]):
             steps=context.model.steps,
             is_daemon=not settings.is_loop,
             is_private=context.model.privacy is not None,
+            is_successor=settings.is_successor,
             start=context.start % START_MAX,
         )
         min_members = settings.min_members if settings.plan else 1
         self._attendance = Attendance(min_members, settings.patience_s)
         self._ending_since = math.inf  # When the creator's end of an open-ended run has arrived.
         self._trained_steps = 0  # Of the latest round, which can overtake `LoopAdvanced`.
+        self._late_steps = 0  # Of a script that goes on after its node has stopped training.
         self._phase = Phase.TRAINING
         self._final_ledger = b""  # If it has been frozen before this start.
         self._final_members: tuple[MemberProgress, ...] = ()  # Once the run is over.
@@ -151,7 +156,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._is_outdated = True
         self._seen_ledger = self._ledger_state
 
-        calls = CallLog(settings.plan, saved.results)
+        calls = CallLog(saved.results)
         self._collective = Collective(calls, self._attendance, self._pacing, context)
         self.restore(replace(signed, age_s=RECORD_AGE_S_MAX) for signed in saved.witnesses)
 
@@ -175,10 +180,11 @@ class ProgressMode(RecordStore[ProgressRecord]):
     def _continue_from(self, earlier: ProgressRecord) -> None:
         """Keep what an own record from before a restart knows better."""
         own = self._own
+        convert = partial(convert_steps, old_plan=earlier.plan, plan=own.plan)
         self._own = replace(
             own,
-            published_steps=max(own.published_steps, earlier.published_steps),
-            missed_steps=max(own.missed_steps, earlier.missed_steps),
+            published_steps=max(own.published_steps, convert(earlier.published_steps)),
+            missed_steps=max(own.missed_steps, convert(earlier.missed_steps)),
             releases=own.releases or earlier.releases,
             waives_newcomers=own.waives_newcomers or earlier.waives_newcomers,
             ends_run=own.ends_run or earlier.ends_run,
@@ -208,8 +214,12 @@ class ProgressMode(RecordStore[ProgressRecord]):
                 steps = max(steps, self._trained_steps)
                 self._own = replace(own, steps=min(steps, STEPS_MAX), call=(), question=())
                 self._follow_published(steps, published_steps)
+            case LoopAdvanced(steps):
+                self._late_steps = min(steps, STEPS_MAX)
             case StepsTaken() if not own.is_frozen:
                 self._on_trained(event)
+            case MeanCalled() if own.end_reason is EndReason.MISSED:
+                self._collective.recall(own, event, self._late_steps, turn)
             case MeanCalled():
                 self._own = self._collective.begin(own, event, turn)
             case Finish(will_resume=False):
@@ -610,6 +620,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             activity=Activity.FINISHED if is_finished else ACTIVITIES[record.activity],
             plan=record.plan,
             steps=record.steps,
+            published_steps=record.published_steps,
             counted_steps=max(0, steps - record.missed_steps - record.dropped_steps),
             dropped_steps=min(steps, record.dropped_steps),
             missed_steps=record.missed_steps,
@@ -632,6 +643,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             first_step=record.first_step(self._pacing.position),
             restarts=member.restarts,
             is_released=member.is_released,
+            may_be_replaced=self._attendance.may_be_replaced(member),
             is_in_transit=self._pacing.awaits_update_of(member)
             or (record.is_stepping and record.awaits_updates),
         )

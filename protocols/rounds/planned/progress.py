@@ -47,6 +47,11 @@ def tag_of(peer: PeerId) -> bytes:
     return peer[:TAG_BYTES]
 
 
+def convert_steps(steps: int, *, old_plan: int, plan: int) -> int:
+    """Return the steps at the same position of another plan."""
+    return min(STEPS_MAX, steps * plan // old_plan) if old_plan and plan else steps
+
+
 @dataclass(frozen=True, slots=True)
 class Call:
     """A call of the collective `mean`, in which its author waits.
@@ -129,6 +134,7 @@ class ProgressRecord:
         log: The id of its current log, without the author's key; see `transit`.
         entries: The number of entries that it has published there.
         awaits_updates: True if an update is in transit to it.
+        is_successor: True if it has come with the checkpoint of a member that it replaces.
     """
 
     author: PeerId
@@ -157,6 +163,7 @@ class ProgressRecord:
     log: Annotated[bytes, Cap(START_BYTES)] = b""
     entries: Steps = 0
     awaits_updates: bool = False
+    is_successor: bool = False
 
     @property
     def slot(self) -> bytes:

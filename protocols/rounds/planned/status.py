@@ -23,6 +23,7 @@ class Wait:
         restarts: Since it last published an update.
         is_released: True if a person has released it here, but other members still wait for it.
         is_in_transit: True if an update is still on its way from it, or to it.
+        may_be_replaced: True if a new member seems to have come with its checkpoint.
     """
 
     until: float
@@ -33,6 +34,7 @@ class Wait:
     restarts: int
     is_released: bool = False
     is_in_transit: bool = False
+    may_be_replaced: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +47,7 @@ class MemberProgress:
         activity: What it does now.
         plan: The number of steps that it has planned, or 0 if it has no plan.
         steps: The number of steps that it has taken.
+        published_steps: The step of its latest update.
         counted_steps: Those that are in the shared model, or on their way into it.
         dropped_steps: Those that it has discarded, because their rounds were far too long.
         missed_steps: Those that it has skipped or discarded, because the run was past them.
@@ -62,6 +65,7 @@ class MemberProgress:
     activity: Activity = Activity.TRAINING
     plan: int = 0
     steps: int = 0
+    published_steps: int = 0
     counted_steps: int = 0
     dropped_steps: int = 0
     missed_steps: int = 0

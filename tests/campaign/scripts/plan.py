@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from tests.campaign.members.plan import WORKLOAD_SEEDS, Data, Run, Workload
@@ -27,6 +27,10 @@ class Kind(StrEnum):
     OUTAGE = "is cut off"
     SLOW_LINK = "has a slow link"
     REQUEUE = "is requeued"  # It starts again after the run has ended.
+    BLACKOUT = "reboots, like all others,"
+    CORRECTION = "stops all, who correct a rate that was far too high,"
+    OTHER_BATCH = "reboots, and halves its batches,"
+    NEW_MACHINE = "loses its node's directory"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,4 +79,16 @@ def draw(seed: int) -> Plan:
         )
         for member in rng.sample(range(workload.size), rng.choice((1, 2)))
     )
-    return Plan(workload=workload, resuming=rng.choice(list(Resuming)), faults=faults)
+    resuming = rng.choice(list(Resuming))
+    if any(fault.kind is Kind.NEW_MACHINE for fault in faults):
+        resuming = Resuming.CHECKPOINT
+    return Plan(workload=workload, resuming=resuming, faults=_made_possible(faults))
+
+
+def _made_possible(faults: tuple[Fault, ...]) -> tuple[Fault, ...]:
+    """Keep to what needs no person, such as one who serves the final model or passes on keys."""
+    for fault in faults:
+        if fault.kind in (Kind.CORRECTION, Kind.NEW_MACHINE):
+            position = min(0.9, max(0.3, fault.position))
+            return (replace(fault, member=max(1, fault.member), position=position),)
+    return faults

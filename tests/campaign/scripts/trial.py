@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import math
+import shutil
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
@@ -26,6 +29,7 @@ from tests.virtual.lab import Lab, Machine, run_lab
 
 EPOCHS = 5
 RATE = 0.006
+WRONG_RATE = 0.6
 ACCURACY_LOSS_MAX = 0.03
 COUNTED_STEPS_MIN = 0.95
 SLOW_BYTES_PER_S = 2000.0
@@ -44,7 +48,11 @@ class Trial:
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.accuracy = 0.0
-        self._sites = sites_of(plan.workload)
+        self._sites = list(sites_of(plan.workload))
+        self._kinds = {fault.kind for fault in plan.faults}
+        self._rate = WRONG_RATE if Kind.CORRECTION in self._kinds else RATE
+        self._skips = plan.resuming is Resuming.SKIP
+        self._halved: set[int] = set()
         self._failures: dict[Check, str] = {}
         self._steps = Counter[int]()
         self._replays: dict[int, tuple[float, int]] = {}  # Up to which step, and the own entries.
@@ -77,14 +85,15 @@ class Trial:
         task = make_task(self.plan.workload, index)
         model = task.model
         inputs, labels = task.train_data
-        optimizer = torch.optim.Adam(model.parameters(), RATE, fused=True)
-        resume_step = "run" if self.plan.resuming is Resuming.SKIP else 0
+        optimizer = torch.optim.Adam(model.parameters(), self._rate, fused=True)
+        resume_step = "run" if self._skips else 0
         checkpoint = machine.directory / CHECKPOINT_FILE
         if checkpoint.exists():
             resume_step, weights, state = torch.load(checkpoint, weights_only=True)
             model.load_state_dict(weights)
             optimizer.load_state_dict(state)
 
+        batch_size = task.batch_size // (2 if index in self._halved else 1)
         epoch_steps = site.plan // EPOCHS
         with p2pnode.join(
             model,
@@ -99,9 +108,9 @@ class Trial:
             for epoch in range(swarm.steps // epoch_steps, EPOCHS):
                 for step in swarm.epoch(range(swarm.steps, (epoch + 1) * epoch_steps)):
                     factor = (1 + math.cos(math.pi * step / site.plan)) / 2
-                    optimizer.param_groups[0]["lr"] = RATE * factor
+                    optimizer.param_groups[0]["lr"] = self._rate * factor
                     generator = torch.Generator().manual_seed(step)
-                    batch = torch.randint(len(labels), (task.batch_size,), generator=generator)
+                    batch = torch.randint(len(labels), (batch_size,), generator=generator)
                     loss = task.loss(model(inputs[batch]), labels[batch])
                     optimizer.zero_grad()
                     loss.backward()
@@ -139,9 +148,15 @@ class Trial:
             case Kind.VALIDATION:
                 self._validation_s[fault.member] = fault.seconds
             case Kind.REBOOT:
-                machine.kill()
-                await asyncio.sleep(fault.seconds)
-                machine.start()
+                await _reboot([machine], fault)
+            case Kind.BLACKOUT:
+                await _reboot(lab.machines, fault)
+            case Kind.CORRECTION:
+                await _reboot(lab.machines, fault, self._correct_rate)
+            case Kind.OTHER_BATCH:
+                await _reboot([machine], fault, self._halve_batches)
+            case Kind.NEW_MACHINE:
+                await _reboot([machine], fault, lambda each: shutil.rmtree(each.directory / "node"))
             case Kind.OUTAGE:
                 await machine.cut_off(fault.seconds)
             case Kind.SLOW_LINK:
@@ -153,11 +168,26 @@ class Trial:
                 await lab.until(lambda: not machine.latest.is_running)
                 machine.start()
 
+    def _correct_rate(self, machine: Machine) -> None:
+        self._rate = RATE
+        self._skips = False
+        (machine.directory / CHECKPOINT_FILE).unlink(missing_ok=True)
+
+    def _halve_batches(self, machine: Machine) -> None:
+        site = self._sites[machine.index]
+        self._sites[machine.index] = replace(site, plan=2 * site.plan, step_s=site.step_s / 2)
+        self._steps[machine.index] *= 2
+        self._halved.add(machine.index)
+        (machine.directory / CHECKPOINT_FILE).unlink(missing_ok=True)
+
     # Checks
 
     def _watch_replay(self, index: int, swarm: p2pnode.Swarm) -> None:
         published = self._steps[index] - (1 - COUNTED_STEPS_MIN) * self._sites[index].plan
-        if swarm.steps < published:
+        if Kind.BLACKOUT in self._kinds:  # Only the finished epochs survive.
+            published -= self._sites[index].plan / EPOCHS
+        self._replays.pop(index, None)
+        if swarm.is_resumed and swarm.steps < published:
             self._replays[index] = published, swarm.status().ledger.own_steps
 
     def _check_replay(self, index: int, swarm: p2pnode.Swarm) -> None:
@@ -180,13 +210,28 @@ class Trial:
         for start in machine.starts:
             if start.error is not None and not start.is_killed:
                 self._failures[Check.END] = f"{machine.name} has failed: {start.error!r}"
+            counted = Counter[str]()  # A machine and its successor have one name.
             for member in start.result.members if start.result else ():
-                if member.steps < COUNTED_STEPS_MIN * member.plan:
-                    self._failures[Check.RESUMED] = f"{machine.name} ends with {member}"
+                counted[member.name] += member.steps / member.plan
+            if min(counted.values(), default=1) < COUNTED_STEPS_MIN:
+                self._failures[Check.RESUMED] = f"{machine.name} ends with {start.result}"
         is_healthy = all(fault.kind is Kind.VALIDATION for fault in self.plan.faults)
         for line in machine.latest.printed:
             if is_healthy and "warning" in line and "invitation" not in line:
                 self._failures[Check.ACCUSED] = f"{machine.name} prints: {line}"
+
+
+async def _reboot(
+    machines: Sequence[Machine], fault: Fault, edit: Callable[[Machine], None] = lambda each: None
+) -> None:
+    """Machines return one after the other, unless another fault has started them already."""
+    for machine in machines:
+        machine.kill()
+        edit(machine)
+    for machine in reversed(machines):
+        await asyncio.sleep(fault.seconds / len(machines))
+        if machine.latest.is_killed or not machine.latest.is_running:
+            machine.start()
 
 
 @torch.no_grad()

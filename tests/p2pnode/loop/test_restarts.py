@@ -182,7 +182,7 @@ def test_a_restart_that_does_not_fit_the_run_is_refused(ann: Site) -> None:
     ann.train(10)
     ann.swarm.suspend()
     with raises(ErrorCode.CONFLICTING_SETTINGS, "steps"):
-        ann.join(PLAN - 10)
+        ann.join(PLAN - 10, resume_step=10)
     ann.join(PLAN, resume_step="run")
     assert ann.swarm.steps == 10
     digest = ann.finish(PLAN).digest

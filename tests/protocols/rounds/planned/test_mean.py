@@ -236,7 +236,9 @@ def test_calls_that_do_not_match_are_reported_and_do_not_hang(step: int, other: 
     swarm = planned_swarm(loops, patience_s=math.inf)
     run_to_end(swarm, seconds=30)
     unmatched = () if step == PLAN else ("1",)  # A finished member need not call.
-    assert results(loops[0]) == [MeanReturned((1.0,), 1, is_unanimous=True, unmatched=unmatched)]
+    assert results(loops[0]) == [
+        MeanReturned((1.0,), 1, is_unanimous=True, unmatched=unmatched, other_callers=2)
+    ]
     assert (steps_of(swarm), count_sums(swarm)) == ([PLAN, PLAN], 1)
 
 

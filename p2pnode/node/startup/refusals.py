@@ -1,0 +1,70 @@
+"""The errors for the starts that `decide_start` refuses. A test follows each hint."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.node.startup.start_rules import Refuse, Stated
+from p2pnode.storage.directory import NEW_RUN_HINT
+from p2pnode.storage.runs import FROM_CHECKPOINT_HINT, Run
+
+TRAIN_TASK_ON_HINT = f"to train on, export its model, load that in your task, and {NEW_RUN_HINT}"
+
+
+def explain(refusal: Refuse, run: Run | None, stated: Stated, data_dir: Path) -> ConfigError:
+    """Return the error for a refusal. `run` is the stored run of the stated name."""
+    if refusal is Refuse.NO_RUN_TO_SERVE:
+        message = with_hints(
+            f"serve is set, but {data_dir} has no finished run of this model and name to serve",
+            "leave out serve, or pass on the model with `p2pnode export`",
+        )
+        return ConfigError(message, code=ErrorCode.NO_RUN_TO_RESUME, subject="serve")
+    if refusal is Refuse.NO_RUN_TO_RESUME:
+        message = with_hints(
+            f"the script resumes at step {stated.resume_step:,}, but neither {data_dir} nor a "
+            "member that is online has its run",
+            "pass the data_dir, the run and the model of its last start",
+            "on a new machine, pass an invitation from a member that is still in the run",
+            FROM_CHECKPOINT_HINT,
+        )
+        return ConfigError(message, code=ErrorCode.NO_RUN_TO_RESUME, subject="resume_step")
+    assert run is not None, "only a stored run has a plan"
+    change = f"has planned {run.plan:,} steps in the run '{run.label}', but now {stated.plan:,}"
+    if refusal is Refuse.PLAN_CHANGED_AFTER_END:
+        line = f"this member {change}, and that run is finished"
+        hints = _hints_after_end(stated)
+    else:
+        line = f"this member {change}, so the step of its checkpoint is ambiguous"
+        hints = _hints_for_plan(run, stated)
+    message = with_hints(line, *hints)
+    return ConfigError(message, code=ErrorCode.CONFLICTING_SETTINGS, subject="steps")
+
+
+def has_ended(run: Run) -> ConfigError:
+    """Return the error for `Recall`. A script catches it, and loads the model from its subject."""
+    return ConfigError(
+        with_hints(f"the run '{run.label}' has ended", TRAIN_TASK_ON_HINT),
+        code=ErrorCode.RUN_FINISHED,
+        subject=str(run.directory),
+    )
+
+
+def _hints_after_end(stated: Stated) -> list[str]:
+    if not stated.is_script:
+        return [TRAIN_TASK_ON_HINT]
+    return [
+        "to train on from its final model, pass continue_finished=True at all sites",
+        "to train from the beginning, start at step 0 with another name as run=, at all sites",
+    ]
+
+
+def _hints_for_plan(run: Run, stated: Stated) -> list[str]:
+    restore = f"plan {run.plan:,} steps again: those of the whole run, not only the remaining ones"
+    if not stated.is_script:
+        return [restore, f"for another plan, have all members {NEW_RUN_HINT}"]
+    return [
+        "for another batch size or other data, start without the checkpoint while the others wait",
+        restore,
+        FROM_CHECKPOINT_HINT,
+    ]

@@ -1,0 +1,415 @@
+"""Decide what a start means, from what is stored, what the user states and what peers report.
+
+`decide_start` is a pure function, and `run_entry` carries out its decision. The guide to runs shows
+the rules as a table. `choose_run` finds the leader among the members that these rules leave.
+
+A planned run *starts over* if all its members wait at step 0. Each member checks that for itself,
+against the partners that it has stored. It takes only the swarm's creator's word for it, because
+guests may not reach each other, and the creator could order a rollback anyway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Literal
+
+from p2pnode.protocols.membership.rollback import find_successors
+from p2pnode.protocols.membership.roster import Roster
+from p2pnode.protocols.membership.run_choice import Follow, Lead, choose_run, may_meet
+from p2pnode.protocols.membership.visits import Visitor
+from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.messages import (
+    FINISHED_RUNS_MAX,
+    NO_ROLLBACK,
+    RollbackOrder,
+    RunNotice,
+    RunStage,
+)
+from p2pnode.storage.runs import Run, RunState, finished_ids
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stored:
+    """What a member's data directory holds.
+
+    Attributes:
+        runs: All runs of this swarm.
+        run: The latest of them with the stated name, if any.
+        fits: False if that has another model or other metadata.
+        has_weights: True if its initial weights are intact.
+        rollback: The order that has replaced it, or else the one that began it.
+        is_guest: True if another member has created the swarm.
+    """
+
+    runs: Sequence[Run] = ()
+    run: Run | None = None
+    fits: bool = True
+    has_weights: bool = True
+    rollback: RollbackOrder = NO_ROLLBACK
+    is_guest: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stated:
+    """The arguments of `join`, or the settings of a daemon.
+
+    Attributes:
+        plan: 0 unless the member has a number of steps.
+        may_start_over: False if its privacy budget can't cover the plan again, or a person has
+            decided to resume.
+        may_begin: False if only the swarm's creator can begin a run, as in `scalars` mode.
+    """
+
+    name: str = ""
+    plan: int = 0
+    resume_step: int | Literal["run"] = "run"
+    continue_finished: bool = False
+    min_members: int = 1
+    serve: bool = False
+    is_script: bool = True
+    may_start_over: bool = True
+    may_begin: bool = True
+
+    @property
+    def has_checkpoint(self) -> bool:
+        """True if the script resumes from a checkpoint of its own."""
+        return self.resume_step not in (0, "run")
+
+    @property
+    def takes_any(self) -> bool:
+        """True for a daemon that joins a run of any name."""
+        return not (self.is_script or self.name)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reported:
+    """What the other members report to the member `me`.
+
+    Attributes:
+        has_heard_all: True if all that are online have probably reported.
+        expects_more: True for a while after each arrival, because people start one by one.
+    """
+
+    me: PeerId
+    roster: Roster
+    visitors: Sequence[Visitor] = ()
+    has_heard_all: bool = True
+    expects_more: bool = False
+
+
+class Unreported(Enum):
+    """Why there are no reports."""
+
+    NOT_ASKED = auto()
+    NOBODY = auto()  # There is no other member, or a daemon has waited for long enough.
+
+
+@dataclass(frozen=True, slots=True)
+class Resume:
+    """Return to a stored run. If it `is_finished`, only to load and pass on its final model."""
+
+    run: Run
+    is_finished: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Recall:
+    """Load the final model of a run, which can't be passed on any more."""
+
+    run: Run
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Begin:
+    """Begin a new run, from the model of `continued`, or in place of the attempt `abandoned`."""
+
+    continued: Run | None = None
+    abandoned: Run | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Join:
+    """Enter the run of `leader`, which is stored as `known`, or replaces `abandoned`."""
+
+    leader: Visitor
+    known: Run | None = None
+    abandoned: Run | None = None
+
+
+class Wait(Enum):
+    """What a decision still needs."""
+
+    REPORTS = auto()
+    ADMISSION = auto()  # A new guest has reached no member yet.
+    CREATOR = auto()
+    PARTNER = auto()  # A new run needs a second member.
+    RETURN = auto()  # The run starts over if its other members come at step 0 too.
+
+
+class Refuse(Enum):
+    """Why a start makes no sense."""
+
+    NO_RUN_TO_RESUME = auto()
+    NO_RUN_TO_SERVE = auto()
+    PLAN_CHANGED = auto()  # A checkpoint's step number is then ambiguous.
+    PLAN_CHANGED_AFTER_END = auto()
+
+
+# With `Follow`, the member waits until that leader is in its run.
+Decision = Resume | Recall | Begin | Join | Follow | Wait | Refuse
+
+
+def decide_start(stored: Stored, stated: Stated, reported: Reported | Unreported) -> Decision:
+    """Return what a starting member does next. After a wait, call this again."""
+    return _Start(stored, stated).decide(reported)
+
+
+def find_previous(stored: Stored, stated: Stated) -> Run | None:
+    """Return the stored run if this start refers to it, and not to a new trial."""
+    return _Start(stored, stated).previous
+
+
+def propose(stored: Stored, stated: Stated) -> RunNotice:
+    """Return what a starting member reports to the others."""
+    return _Start(stored, stated).notice
+
+
+class _Start:
+    def __init__(self, stored: Stored, stated: Stated) -> None:
+        self._stored = stored
+        self._stated = stated
+        run = stored.run
+        self.previous = run if run is not None and self._refers_to(run) else None
+        self.notice = self._make_notice()
+
+    # What follows without the peers
+
+    def _refers_to(self, run: Run) -> bool:
+        stated = self._stated
+        was_test = run.state is RunState.ALONE and stated.min_members > 1
+        is_wanted = stated.continue_finished or stated.has_checkpoint or self._stays_finished(run)
+        return self._stored.fits and (is_wanted or not (run.is_finished or was_test))
+
+    def _is_rolled_back(self, run: Run) -> bool:
+        return run.id in self._stored.rollback.replaces
+
+    def _stays_finished(self, run: Run) -> bool:
+        stated = self._stated
+        if not run.is_finished or self._is_rolled_back(run):
+            return False
+        if stated.serve or not stated.is_script:
+            return run.is_planned
+        return not stated.continue_finished and (run.keeps_name or stated.has_checkpoint)
+
+    def _serves(self, run: Run) -> bool:
+        has_ledger = run.is_final and not run.is_archived and self._stored.has_weights
+        return has_ledger and self._stays_finished(run)
+
+    def _can_enter(self, run: Run) -> bool:
+        return self._serves(run) or not run.is_closed
+
+    def _make_notice(self) -> RunNotice:
+        stated = self._stated
+        run = self.previous
+        finished = finished_ids(self._stored.runs, continued=run)
+        if run is not None and self._serves(run):
+            finished = tuple(each for each in finished if each != run.id)
+        notice = RunNotice(
+            stage=RunStage.CHOOSING,
+            name=stated.name if run is None else run.name,
+            takes_any=stated.takes_any,
+            finished=finished[-FINISHED_RUNS_MAX:],
+            starts_over=bool(stated.plan) and stated.resume_step == 0 and stated.may_start_over,
+        )
+        if run is None or not self._can_enter(run) or self._is_rolled_back(run):
+            return notice
+        # The run of a rollback has initial weights that no script holds.
+        is_kept = run.is_finished or run.is_frozen or bool(self._stored.rollback.run)
+        return replace(
+            notice,
+            run=run.id,
+            rollback=self._stored.rollback,
+            is_shared=stated.has_checkpoint
+            or (run.state is RunState.SHARED and not run.is_finished),
+            abandoned=run.abandoned,
+            starts_over=notice.starts_over and bool(run.plan) and not is_kept,
+        )
+
+    @property
+    def _attempt(self) -> Run | None:
+        """The run that this member would give up, if all others did."""
+        return self.previous if self.notice.starts_over and self.notice.run else None
+
+    def decide(self, reported: Reported | Unreported) -> Decision:
+        if (decision := self._decide_offline()) is not None:
+            return decision
+        if isinstance(reported, Reported):
+            return self._decide_with(reported)
+        if reported is Unreported.NOT_ASKED and self._must_ask:
+            return Wait.REPORTS
+        return Begin(abandoned=self._attempt) if self._attempt else self._lead(self.previous)
+
+    def _decide_offline(self) -> Recall | Refuse | None:
+        stated = self._stated
+        run = self.previous
+        if run is None:
+            if stated.serve:
+                return Refuse.NO_RUN_TO_SERVE
+            is_other_model = stated.has_checkpoint and not self._stored.fits
+            return Refuse.NO_RUN_TO_RESUME if is_other_model else None
+        if self._serves(run):
+            return None
+        stays_finished = self._stays_finished(run)
+        # A script goes on, because it may be a sweep that can serve its later runs.
+        if stated.serve and not (stays_finished and stated.is_script):
+            return Refuse.NO_RUN_TO_SERVE
+        if stays_finished or (run.is_closed and not stated.is_script):
+            return self._check_plan(run) or Recall(run)
+        return None
+
+    @property
+    def _must_ask(self) -> bool:
+        run = self.previous
+        if run is None or run.is_closed or not self._stored.has_weights or self._attempt:
+            return True
+        # A guest that has met nobody may have guessed the run, or its weights.
+        has_guessed = run.state is RunState.ALONE and self._stored.is_guest
+        return has_guessed or self._is_rolled_back(run) or not self._stated.continue_finished
+
+    def _check_plan(self, run: Run) -> Refuse | None:
+        stated = self._stated
+        if not (run.plan and stated.plan) or stated.plan in (run.plan, *run.earlier_plans):
+            return None
+        if run.is_finished:
+            return Refuse.PLAN_CHANGED_AFTER_END
+        return Refuse.PLAN_CHANGED if stated.has_checkpoint or not stated.is_script else None
+
+    def _lead(self, run: Run | None) -> Resume | Begin | Refuse:
+        stated = self._stated
+        if run is not None and self._can_enter(run):
+            return self._check_plan(run) or Resume(run, is_finished=self._serves(run))
+        if stated.has_checkpoint and not (run is not None and stated.continue_finished):
+            return Refuse.NO_RUN_TO_RESUME
+        is_fresh = self.notice.starts_over and not stated.continue_finished
+        return Begin(continued=None if is_fresh else run)
+
+    # What follows from the peers' reports
+
+    def _decide_with(self, reported: Reported) -> Decision:
+        run = self.previous
+        if run is not None:
+            successors = find_successors(run.id, reported.visitors, reported.roster)
+            if successors or self._is_rolled_back(run):
+                return self._choose(replace(self.notice, is_shared=False), successors, reported)
+            if self._serves(run):
+                return self._lead(run) if reported.has_heard_all else Wait.REPORTS
+        visitors = self._possible_partners(reported)
+        if self._attempt and (decision := self._start_over(self._attempt, visitors, reported)):
+            return decision
+        return self._choose(self.notice, self._without_finishers(visitors), reported)
+
+    def _possible_partners(self, reported: Reported) -> list[Visitor]:
+        """Return the members that are online, unless they are in a run that was rolled back."""
+        replaced = self.notice.rollback.replaces
+        partners = []
+        for visitor in reported.visitors:
+            other = visitor.notice
+            if other.run in replaced and other.stage is RunStage.CHOOSING:  # It will follow.
+                other = replace(other, run=b"", is_shared=False)
+            is_replaced = other.run in replaced or find_successors(
+                other.run, reported.visitors, reported.roster
+            )
+            is_here = visitor.absent_s is None and visitor.peer in reported.roster.members
+            if is_here and not is_replaced:
+                partners.append(replace(visitor, notice=other))
+        return partners
+
+    def _without_finishers(self, visitors: Sequence[Visitor]) -> list[Visitor]:
+        """Leave out those that have finished this member's run, unless it should move on too."""
+        own = self.notice
+        partners = self.previous.partners if self.previous else ()
+        must_return = own.is_shared and bool(own.name or self._stated.has_checkpoint)
+        must_return |= any(
+            each.peer in partners and each.notice.run == own.run for each in visitors
+        )
+
+        def is_followed(finisher: Visitor) -> bool:
+            return not must_return and (not partners or finisher.peer in partners)
+
+        return [
+            each for each in visitors if own.run not in each.notice.finished or is_followed(each)
+        ]
+
+    def _start_over(
+        self, run: Run, visitors: Sequence[Visitor], reported: Reported
+    ) -> Decision | None:
+        """Apply the rule in the module docstring. Return None if the run goes on."""
+        roster = reported.roster
+        partners = {peer for peer in roster.members if peer in run.partners}
+        here = [each for each in visitors if may_meet(self.notice, each)]
+        new_runs = {each.notice.run for each in here if run.id in each.notice.abandoned}
+        ahead = [each for each in here if each.notice.run in new_runs - {run.id, b""}]
+        willing = {each.peer for each in here if each in ahead or _gives_up(each.notice, run)}
+
+        involved = {
+            each.peer for each in here if each.peer in partners or each.notice.run == run.id
+        }
+        involved |= partners & {each.peer for each in visitors if run.id in each.notice.finished}
+        if not involved <= willing:
+            return None
+        if not (partners <= willing or any(each.peer == roster.creator for each in ahead)):
+            has_quorum = 1 + len(here) >= self._stated.min_members
+            return None if has_quorum and not reported.expects_more else Wait.RETURN
+        if ahead:
+            unbound = replace(self.notice, run=b"", is_shared=False)
+            return self._choose(unbound, ahead, reported, abandoned=run)
+        return self._choose(self.notice, visitors, reported, abandoned=run)
+
+    def _choose(
+        self,
+        notice: RunNotice,
+        visitors: Sequence[Visitor],
+        reported: Reported,
+        *,
+        abandoned: Run | None = None,
+    ) -> Decision:
+        me = Visitor(peer=reported.me, notice=notice)
+        choice = choose_run(me, visitors, list(reported.roster.members))
+        if isinstance(choice, Follow):
+            is_ready = choice.leader.notice.stage is RunStage.TRAINING
+            return self._join(choice.leader, abandoned) if is_ready else choice
+        if (wait := self._wait_of_leader(choice, reported)) is not None:
+            return wait
+        if abandoned is not None:
+            return Begin(abandoned=abandoned)
+        return self._lead(self.previous if choice.resumes or not notice.run else None)
+
+    def _wait_of_leader(self, lead: Lead, reported: Reported) -> Wait | None:
+        stored = self._stored
+        stated = self._stated
+        if stated.is_script and stored.is_guest and not (stored.runs or reported.visitors):
+            return Wait.ADMISSION
+        if not stated.may_begin and (self.previous is None or not stored.has_weights):
+            return Wait.CREATOR
+        lacks_run = stated.has_checkpoint and self.previous is None
+        if stated.min_members > 1 and not (lead.followers or lead.resumes or lacks_run):
+            return Wait.PARTNER
+        return None if reported.has_heard_all else Wait.REPORTS
+
+    def _join(self, leader: Visitor, abandoned: Run | None) -> Join | Refuse:
+        stated = self._stated
+        key = (leader.notice.run, leader.schema)
+        same = [run for run in self._stored.runs if (run.id, run.schema) == key]
+        if same and not same[-1].is_closed:
+            return self._check_plan(same[-1]) or Join(leader, known=same[-1])
+        if stated.has_checkpoint and self.previous is not None and not stated.continue_finished:
+            return Refuse.NO_RUN_TO_RESUME  # The checkpoint is from another run.
+        return Join(leader, abandoned=abandoned)
+
+
+def _gives_up(notice: RunNotice, run: Run) -> bool:
+    """A named run stays finished, even if only one member has finished it."""
+    stays_finished = bool(run.name) and run.id in notice.finished
+    return notice.stage is RunStage.CHOOSING and notice.starts_over and not stays_finished

@@ -1,0 +1,223 @@
+"""What a start means: each row of the guide's table, and the claims that must reset nobody."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pnode.node.startup.start_rules import (
+    Begin,
+    Decision,
+    Join,
+    Recall,
+    Refuse,
+    Reported,
+    Resume,
+    Stated,
+    Stored,
+    Unreported,
+    Wait,
+    decide_start,
+)
+from p2pnode.protocols.membership.rollback import sign_rollback
+from p2pnode.protocols.membership.run_choice import Follow
+from p2pnode.protocols.membership.visits import Visitor
+from p2pnode.protocols.wire.messages import RollbackOrder, RunNotice, RunStage
+from p2pnode.storage.runs import Run, RunState
+from tests.support.core import SWARM_ID, identity, roster_of
+from tests.support.processes import ROOT
+
+CREATOR, ME, BOB, CAT, STRANGER, BANNED = range(6)
+ROSTER = roster_of(ME, BOB, CAT, STRANGER)
+OLD = b"old run."
+NEW = b"new run."
+RUN = Run(
+    directory=Path("0001-unnamed"),
+    name="",
+    id=OLD,
+    state=RunState.SHARED,
+    plan=100,
+    partners=tuple(identity(each).peer for each in (BOB, CAT, BANNED)),
+)
+FINISHED = replace(RUN, is_finished=True, is_planned=True, is_final=True, final_steps=100)
+NAMED = replace(FINISHED, name="main")
+ARCHIVED = replace(NAMED, is_archived=True)
+OPEN_ENDED = replace(RUN, plan=0, partners=())
+ALONE = replace(RUN, state=RunState.ALONE, partners=())
+FROZEN = replace(RUN, is_frozen=True)
+ORDER = sign_rollback(identity(CREATOR), SWARM_ID, RollbackOrder(run=NEW, replaces=(OLD,)))
+DAEMON = {"is_script": False, "continue_finished": True, "resume_step": "run"}
+
+
+def choosing(number: int, run: bytes = OLD, **fields: Any) -> Visitor:
+    notice = RunNotice(RunStage.CHOOSING, run, is_shared=bool(run), **fields)
+    return Visitor(peer=identity(number).peer, notice=notice)
+
+
+def at_zero(number: int, run: bytes = OLD, **fields: Any) -> Visitor:
+    return choosing(number, run, starts_over=True, **fields)
+
+
+def training(number: int, run: bytes = OLD, **fields: Any) -> Visitor:
+    return Visitor(peer=identity(number).peer, notice=RunNotice(run=run, **fields))
+
+
+def ahead(number: int) -> Visitor:
+    return training(number, NEW, abandoned=(OLD,))
+
+
+def start(
+    run: Run | None,
+    *visitors: Visitor,
+    stored: dict[str, Any] | None = None,
+    expects_more: bool = False,
+    **arguments: Any,
+) -> Decision:
+    """Decide as a node does. By default, a script of three sites starts at step 0."""
+    defaults = {"name": run.name if run else "", "plan": 100, "resume_step": 0, "min_members": 3}
+    facts = Stored(runs=[run] if run else [], run=run, **stored or {})
+    stated = Stated(**defaults | arguments)
+    if (decision := decide_start(facts, stated, Unreported.NOT_ASKED)) is not Wait.REPORTS:
+        return decision
+    me = identity(ME).peer
+    reported = Reported(me=me, roster=ROSTER, visitors=visitors, expects_more=expects_more)
+    return decide_start(facts, stated, reported)
+
+
+ALL = (at_zero(BOB), at_zero(CAT))
+FRESH = at_zero(BOB, b"")
+IN_RUN = training(BOB)
+MOVED_ON = training(BOB, NEW, finished=(OLD,))
+ROLLED_BACK = training(BOB, NEW, rollback=ORDER)
+STARTS_OVER = Begin(abandoned=RUN)
+RETURNS = Join(IN_RUN, known=RUN)
+
+# By the first three columns of the guide's table: what is decided, and what should be.
+TABLE = {
+    "none | at step 0 | are starting too": lambda: [
+        (start(None, FRESH), Begin()),
+        (start(None, at_zero(CREATOR, b"")), Follow(at_zero(CREATOR, b""))),
+        (start(None), Wait.PARTNER),
+    ],
+    "none | at step 0 | are in a run": lambda: [(start(None, IN_RUN), Join(IN_RUN))],
+    "none | at a checkpoint | are in a run": lambda: [
+        (start(None, IN_RUN, resume_step=40), Join(IN_RUN)),
+        (start(None, choosing(BOB), resume_step=40), Follow(choosing(BOB))),
+        (start(None, resume_step=40, stored={"is_guest": True}), Wait.ADMISSION),
+    ],
+    "none | at a checkpoint | are in none": lambda: [
+        (start(None, FRESH, resume_step=40), Refuse.NO_RUN_TO_RESUME),
+        (start(None, resume_step=40), Refuse.NO_RUN_TO_RESUME),
+    ],
+    "interrupted | at step 0 | are all at step 0, or there are none": lambda: [
+        (start(RUN, *ALL), STARTS_OVER),
+        (start(RUN, *ALL, plan=7), STARTS_OVER),
+        (start(RUN, FRESH, at_zero(CAT)), STARTS_OVER),
+        (start(RUN, ahead(BOB), at_zero(CAT)), Join(ahead(BOB), abandoned=RUN)),
+        (start(RUN, ahead(CREATOR)), Join(ahead(CREATOR), abandoned=RUN)),
+        (start(ALONE, min_members=1), Begin(abandoned=ALONE)),
+        (start(RUN, *ALL, may_start_over=False), Resume(RUN)),
+        (start(FROZEN, *ALL), Resume(FROZEN)),
+    ],
+    "interrupted | at step 0 | lack a quorum": lambda: [(start(RUN, at_zero(BOB)), Wait.RETURN)],
+    "interrupted | at step 0 | have a quorum, but one stays away": lambda: [
+        (start(RUN, at_zero(BOB), min_members=2, expects_more=True), Wait.RETURN),
+        (start(RUN, at_zero(BOB), min_members=2), Resume(RUN)),
+    ],
+    "interrupted | at step 0 | include one that trains or resumes": lambda: [
+        (start(RUN, IN_RUN, at_zero(CAT)), RETURNS),
+        (start(RUN, choosing(BOB)), Resume(RUN)),
+        (start(RUN, *ALL, choosing(STRANGER)), Resume(RUN)),
+    ],
+    'interrupted | at a checkpoint, with `"run"`, or as a daemon |': lambda: [
+        (start(RUN, *ALL, resume_step=40), Resume(RUN)),
+        (start(RUN, *ALL, resume_step="run"), Resume(RUN)),
+        (start(RUN, *ALL, **DAEMON), Resume(RUN)),
+    ],
+    'interrupted | with other `steps`, at step 0 or with `"run"` | are in it': lambda: [
+        (start(RUN, IN_RUN, plan=200), RETURNS),
+        (start(RUN, IN_RUN, plan=50, resume_step="run"), RETURNS),
+    ],
+    "interrupted | with other `steps`, at a checkpoint or as a daemon |": lambda: [
+        (start(RUN, IN_RUN, plan=200, resume_step=40), Refuse.PLAN_CHANGED),
+        (start(RUN, plan=200, **DAEMON), Refuse.PLAN_CHANGED),
+    ],
+    "interrupted, and open-ended | in any way |": lambda: [
+        (start(OPEN_ENDED, *ALL, plan=0), Resume(OPEN_ENDED))
+    ],
+    "interrupted, without a name | without a checkpoint | have finished it": lambda: [
+        (start(RUN, MOVED_ON), Join(MOVED_ON)),
+        (start(RUN, MOVED_ON, resume_step=40), Resume(RUN)),
+    ],
+    "of other layers or metadata | without a checkpoint |": lambda: [
+        (start(RUN, FRESH, stored={"fits": False}), Begin()),
+        (start(RUN, stored={"fits": False}, resume_step=40), Refuse.NO_RUN_TO_RESUME),
+    ],
+    "interrupted, and always alone | with `min_members` above 1, without a checkpoint |": lambda: [
+        (start(ALONE, FRESH, resume_step="run"), Begin())
+    ],
+    "finished, without a name | without a checkpoint |": lambda: [
+        (start(FINISHED, FRESH), Begin())
+    ],
+    "finished | with its name, or at a checkpoint |": lambda: [
+        (start(NAMED), Resume(NAMED, is_finished=True)),
+        (start(FINISHED, resume_step=100), Resume(FINISHED, is_finished=True)),
+        (start(ARCHIVED), Recall(ARCHIVED)),
+    ],
+    "finished | the same, with other `steps` |": lambda: [
+        (start(NAMED, plan=200), Refuse.PLAN_CHANGED_AFTER_END),
+        (start(ARCHIVED, plan=200, resume_step=100), Refuse.PLAN_CHANGED_AFTER_END),
+    ],
+    "finished | with `continue_finished=True` | do the same": lambda: [
+        (
+            start(FINISHED, FRESH, plan=200, resume_step=100, continue_finished=True),
+            Begin(continued=FINISHED),
+        )
+    ],
+    "rolled back | without a checkpoint | are in the new run": lambda: [
+        (start(RUN, ROLLED_BACK), Join(ROLLED_BACK)),
+        (start(RUN, *ALL, stored={"rollback": RollbackOrder(run=OLD)}), Resume(RUN)),
+    ],
+}
+
+
+@pytest.mark.parametrize("row", TABLE)
+def test_decides_as_the_guide_says(row: str) -> None:
+    decided, expected = zip(*TABLE[row](), strict=True)
+    assert decided == expected
+
+
+def test_the_guide_has_the_same_rows() -> None:
+    guide = (ROOT / "docs/how-to/runs.md").read_text("utf-8")
+    section = guide.partition("## Start again")[2].partition("\n## ")[0]
+    without_links = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", section)
+    _header, *rows = re.findall(r"^\| (.*) \| [^|]+ \|$", without_links, re.MULTILINE)
+    assert rows == list(TABLE)
+
+
+@pytest.mark.parametrize(
+    "visitors",
+    [
+        pytest.param([], id="one member"),
+        pytest.param([at_zero(BOB), at_zero(STRANGER, member="cat")], id="a new identity"),
+        pytest.param([ahead(BOB)], id="a partner's false claim"),
+        pytest.param([ahead(STRANGER), at_zero(BOB)], id="a stranger's false claim"),
+        pytest.param([ahead(CREATOR), choosing(BOB)], id="the creator's, while one resumes"),
+        pytest.param([at_zero(BOB), replace(at_zero(CAT), absent_s=1.0)], id="one has left"),
+        pytest.param([at_zero(BOB), at_zero(CAT, NEW, name="other")], id="one has another name"),
+        pytest.param([training(STRANGER, NEW, finished=(OLD,))], id="a stranger has finished"),
+        pytest.param([MOVED_ON, choosing(CAT)], id="only one partner has finished"),
+    ],
+)
+def test_nothing_but_all_partners_resets_a_run(visitors: list[Visitor]) -> None:
+    assert start(RUN, *visitors, min_members=1) == Resume(RUN)
+
+
+def test_a_named_run_that_one_member_has_finished_does_not_start_over() -> None:
+    run = replace(RUN, name="main")
+    continuing = at_zero(BOB, b"", name="main", finished=(OLD,))
+    assert start(run, continuing, at_zero(CAT, name="main")) == Resume(run)
