@@ -5,7 +5,8 @@
 #     sbatch deploy/p2pnode.sbatch python train.py    # a script that calls p2pnode.join
 #
 # Two minutes before its time limit, a task saves its model and requeues itself; `scancel` ends it.
-# It then resumes its run. So on SIGTERM a script must call sys.exit() or swarm.suspend(), because
+# It then resumes its run, for which a script must pass resume_step.
+# On SIGTERM a script must call sys.exit() or swarm.suspend(), because
 # swarm.close() finishes the run. The run has a name, so a later start only gets its final model.
 # The tasks share $SWARM_DIR (default: ./swarm), which must be visible on all machines.
 # docs/how-to/deployment.md explains the rest, and how far this file was tested.

@@ -31,6 +31,7 @@ class NodeStarted:
         members: The number of members that the swarm has admitted, or None if it is open.
         run: The run that the node has entered, if it has a model.
         is_resumed: Whether it has been in that run before.
+        last_plan: Its plan at that time, if this start has changed it, and otherwise 0.
         is_finished: Whether it has finished that run before.
         peer_id: The node's id.
     """
@@ -39,6 +40,7 @@ class NodeStarted:
     peer_id: str = ""
     run: Run | None = None
     is_resumed: bool = False
+    last_plan: int = 0
     is_finished: bool = False
 
 
@@ -50,6 +52,7 @@ class StartNode(Request[NodeStarted]):
         has_model: False for a member that exchanges only records, before its model exists.
         header: A safetensors header with the metadata that this member proposes, if any.
         continue_finished: See `join`, also for `resume_step`, `min_members` and `timeout_s`.
+        is_next_trial: True if the script has caught an error, and comes with a new model.
         covers_plan: False if the remaining privacy budget can't cover the plan from step 0.
     """
 
@@ -58,6 +61,7 @@ class StartNode(Request[NodeStarted]):
     header: bytes = b""
     continue_finished: bool = False
     resume_step: int | Literal["run"] = "run"
+    is_next_trial: bool = False
     covers_plan: bool = True
     min_members: int = 1
     timeout_s: float = math.inf

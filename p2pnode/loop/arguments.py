@@ -24,6 +24,7 @@ class Arguments:
 
     Attributes:
         plan_settings: The node's settings that follow from `steps` and `patience_s`.
+        is_next_trial: See `StartNode`.
     """
 
     swarm: str
@@ -41,6 +42,7 @@ class Arguments:
     share: Share
     timeout_s: float
     is_quiet: bool
+    is_next_trial: bool = False
 
     @property
     def plan(self) -> int:

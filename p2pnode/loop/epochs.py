@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.setup import shared_ids
 from p2pnode.loop.member import Member
-from p2pnode.loop.returning import check_epochs
+from p2pnode.loop.returning import check_epochs, check_whole_plan
 from p2pnode.loop.swapping import WeightSwap
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import named_tensors
@@ -100,6 +100,8 @@ class Epochs:
         self._member = member
         self._swap = swap
         self._has_trained = False
+        self._has_ended_one = False
+        self._whole_epochs = 0
         self._began_at_step: int | None = None  # None between two epochs.
         self._is_abandoned = False  # From a `break` until the next epoch.
         self._warnings: set[str] = set()
@@ -128,12 +130,19 @@ class Epochs:
 
     def end(self) -> None:
         """Leave the shared weights in the model."""
-        member = self._member
-        steps = member.loop.steps
-        if self._began_at_step == 0 and steps and member.planned is not None:
-            member.waiting.on_rank_zero(lambda: check_epochs(member.run, epoch_steps=steps), None)
+        self._check_length()
         self._began_at_step = None
         self._swap.hold(wait=True)
+
+    def _check_length(self) -> None:
+        """Check the first whole epoch. A script that resumes may begin with a part of one."""
+        member = self._member
+        began = self._began_at_step
+        self._whole_epochs += began == 0 or self._has_ended_one
+        self._has_ended_one = True
+        steps = 0 if began is None else member.loop.steps - began
+        if self._whole_epochs == 1 and steps and member.planned is not None:
+            member.waiting.on_rank_zero(lambda: check_epochs(member.run, epoch_steps=steps), None)
 
     def abandon(self) -> None:
         """Note that the script has left an epoch early, and so with the local weights."""
@@ -163,6 +172,10 @@ class Epochs:
         self._has_trained = True
         if is_first and self._is_unaware:
             self._install_hook()
+            member = self._member
+            if member.planned is not None and member.is_resumed:
+                last_plan = member.started.last_plan
+                member.waiting.with_node(lambda node: check_whole_plan(last_plan, node.pace), None)
 
     def _install_hook(self) -> None:
         self._hook.close()

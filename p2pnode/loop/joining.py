@@ -15,7 +15,7 @@ from typing import Any
 
 from p2pnode.config.config import DEFAULT_SWARM, default_data_dir
 from p2pnode.config.invitation import date, decode, is_invitation, read_join
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.notices import notify, printable, show_secret
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.node import NodeStatus
@@ -98,7 +98,8 @@ def report_start(status: NodeStatus, *, is_resumed: bool, steps: int, trains: bo
         message = f"{'joined' if status.peers else 'started'} {run}"
     if not status.peers:
         message += f"; {'training alone' if trains else 'alone'} until a peer is connected"
-    notify(printable(message))
+    hints = ["to start over instead, pass another name as run=, at all sites"] if steps else []
+    notify(with_hints(printable(message), *hints))
 
 
 def show_invitation(answer: Mapping[str, Any]) -> None:

@@ -6,7 +6,7 @@
 | `suspend` | yes | nothing | resumes |
 | `abort`, after an error or at exit | no | nothing | resumes |
 
-Only `close` finishes a planned run. It starts over instead of resuming if all are at step 0.
+Only `close` finishes a planned run. An unfinished one starts over if all return at step 0.
 All ranks make these calls. `Ending` does the work on rank 0.
 """
 
@@ -18,7 +18,7 @@ import threading
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from torch import nn
@@ -44,8 +44,17 @@ from p2pnode.storage.runs import Run, mark_finished
 _TWO_MODELS_HINT = "to train several models together, put them into one nn.ModuleDict"
 
 _open: dict[Path, Lifecycle] = {}  # Keyed by data directory.
-# The run that an error or another `join` has interrupted last in each directory, and its model.
-_interrupted: dict[Path, tuple[Run, weakref.ref[nn.Module]]] = {}
+_interrupted: dict[Path, Interruption] = {}  # The latest in each.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Interruption:
+    """A run that this process has left unfinished, maybe because it `has_failed` with an error."""
+
+    run: Run
+    model: weakref.ref[nn.Module]
+    is_planned: bool
+    has_failed: bool
 
 
 class Lifecycle:
@@ -59,6 +68,7 @@ class Lifecycle:
         self.member = member
         self.outcome: Outcome | None = None
         self._is_in_block = False
+        self._has_failed = False
         self._loop = member.loop
         self._swap = swap
         self._epochs = epochs
@@ -109,16 +119,9 @@ class Lifecycle:
         member = self.member
         if member.is_closed:
             return
-        if isinstance(error, Exception):
-            self._note_interruption()
+        self._has_failed = isinstance(error, Exception)
         self.stop_at_once()
         self._report_outcome()
-
-    def _note_interruption(self) -> None:
-        member = self.member
-        if (run := member.started.run) is not None and not member.was_finished:
-            run = replace(run, plan=member.arguments.plan)
-            _interrupted[member.arguments.directory] = (run, weakref.ref(self._loop.model))
 
     def stop_at_once(self) -> None:
         """Like `abort`, without a message."""
@@ -165,7 +168,6 @@ class Lifecycle:
         if is_other_model:
             line = "leaving the run of the model that has joined before"
             notify(line if self._loop.has_stepped else with_hints(line, _TWO_MODELS_HINT))
-        self._note_interruption()
         self._leave_unfinished()
         self.outcome = self._choice
 
@@ -259,6 +261,13 @@ class Lifecycle:
             return
         is_finished = self._choice.reason is not OutcomeReason.INTERRUPTED
         _open.pop(member.arguments.directory, None)
+        if not is_finished and member.started.run is not None:
+            _interrupted[member.arguments.directory] = Interruption(
+                run=member.started.run,
+                model=weakref.ref(self._loop.model),
+                is_planned=bool(member.arguments.plan),
+                has_failed=self._has_failed,
+            )
         member.close()
         self._final_weights = {}
         self._epochs.close()
@@ -300,33 +309,34 @@ class Lifecycle:
         notify(printable(str(self.outcome)))
 
 
-def vacate(arguments: Arguments, next_model: nn.Module) -> Run | None:
+def vacate(arguments: Arguments, next_model: nn.Module) -> Interruption | None:
     """End what this process has begun in a directory, because `join` is called again.
 
-    After an interruption, another model may be the same trial again, or the next one. Only a name
-    tells them apart. Nobody waits in an open-ended run, so the member then moves on.
+    Another model may be the same trial again, or the next one, which is likely after an error.
+    Nobody waits in an open-ended run, so the member then moves on by itself.
 
     Returns:
-        A planned run without a name, whose weights the next model may inherit by mistake.
+        A run without a name, whose weights the next model may inherit by mistake.
     """
     if (previous := _open.get(arguments.directory)) is not None:
         previous.make_way_for(next_model)
-    if (interrupted := _interrupted.pop(arguments.directory, None)) is None:
+    last = _interrupted.pop(arguments.directory, None)
+    if last is None or last.run.name or last.model() is next_model or arguments.continue_finished:
         return None
-    run, model = interrupted
-    if run.name or model() is next_model or arguments.continue_finished:
+    if last.has_failed and not last.is_planned:
+        notify(f"not resuming '{last.run.label}' after its error, because this is another model")
+        _mark_finished(last.run, steps=0, is_planned=False)
         return None
-    if run.plan:
-        return run
-    notify(f"not resuming '{run.label}', because this is another model")
-    _mark_finished(run, steps=0, is_planned=False)
-    return None
+    return last
 
 
-def warn_if_inherited(member: Member, interrupted: Run | None) -> None:
-    """Warn if a member has returned to the run that `vacate` has named, without a checkpoint."""
+def warn_if_inherited(member: Member, last: Interruption | None) -> None:
+    """Warn if a member skips ahead in the run that `vacate` has returned.
+
+    A script at step 0 gets another warning, and one with a checkpoint knows its run.
+    """
     run = member.started.run
-    if run and interrupted and run.id == interrupted.id and not member.arguments.checkpoint_step:
+    if run and last and run.id == last.run.id and member.arguments.resume_step == "run":
         line = "warning: this new model continues the interrupted run, from that run's weights"
         notify(with_hints(line, "if it is another trial or fold, give each a name with run="))
 

@@ -109,11 +109,6 @@ class Member:
             )
         return read_run(self.started.run.directory)
 
-    @property
-    def earlier_plans(self) -> tuple[int, ...]:
-        """See `Run`. Only rank 0 knows them."""
-        return self.started.run.earlier_plans if self.started.run else ()
-
     def meet(self, call: str) -> None:
         """Wait until all ranks make this call."""
         if self.loop.ranks is not None:
@@ -175,7 +170,7 @@ class Member:
             self.planned = PlannedRun(loop, self.waiting, plan)
         if self.arguments.trains:
             self.setup = SetupWatch(loop, self.waiting, plan=plan, is_private=self.is_private)
-            if not (self.arguments.resume_step == "run" and self.earlier_plans):
+            if not self.started.last_plan:
                 self.setup.skip_if_late()
         else:  # It needs no local model.
             loop.end()

@@ -7,14 +7,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.records.setup_mode import WAIT_FRACTION, WAIT_STEPS_MIN
 from p2pnode.protocols.rounds.planned.status import MemberProgress
 from p2pnode.storage.durable import write_atomically
 from p2pnode.storage.runs import FROM_CHECKPOINT_HINT, START_OVER_HINT, Run
 
 EPOCHS_FILE = "epochs"
+WHOLE_PLAN_HINT = "pass the whole run's steps as steps=, and those already taken as resume_step="
 SKIP_HINT = (
-    "to skip those steps, resume from a later checkpoint, or in a plain loop pass "
+    "to skip those steps, resume from a recent checkpoint, or in a plain loop pass "
     'resume_step="run" and begin at swarm.steps'
 )
 
@@ -34,9 +36,31 @@ def describe_old_weights(first_step: int) -> str:
         f"warning: this script starts at step 0, but continues from the run's weights at step "
         f"{first_step:,}, and its steps until then are discarded",
         START_OVER_HINT,
-        "if a member is gone for good, start over with another name as run=, at all other sites",
+        "if that resumes too, as after replacing a machine, pass another name as run= everywhere",
         SKIP_HINT,
     )
+
+
+def describe_changed_plan(last_plan: int, pace: Pace) -> str:
+    """Return the note for a script that returns with another plan."""
+    return with_hints(
+        f"the plan has changed from {last_plan:,} to {pace.plan:,} steps, of which the first "
+        f"{pace.first_step:,} count as taken",
+        "to train for longer instead, finish the old plan, and then pass continue_finished=True",
+    )
+
+
+def check_whole_plan(last_plan: int, pace: Pace) -> None:
+    """Raise `ConfigError` if a plan has just shrunk by about the steps that were taken."""
+    removed = 1 - pace.plan / last_plan if last_plan else 0.0
+    position = pace.first_step / pace.plan
+    if position / 2 < removed <= position + WAIT_FRACTION:
+        message = with_hints(
+            f"the plan of {pace.plan:,} steps seems to be only what remains of {last_plan:,}",
+            WHOLE_PLAN_HINT,
+            "if it is the whole run, with larger batches or less data, start the script again",
+        )
+        raise ConfigError(message, code=ErrorCode.CONFLICTING_SETTINGS, subject="steps")
 
 
 def reached_step(members: Sequence[MemberProgress], plan: int) -> int:
@@ -62,7 +86,8 @@ def check_not_ahead(resume_step: int, *, reached: int, plan: int) -> None:
 def check_epochs(run: Run, *, epoch_steps: int) -> None:
     """Remember a plan's number of epochs, and compare that of a later plan with it.
 
-    At `join`, a plan of only the remaining steps looks like a plan for larger batches.
+    That tells a plan of only the remaining steps from one for larger batches. A loop without
+    epochs has only `check_whole_plan`.
 
     Raises:
         ConfigError: The number has changed.
@@ -78,7 +103,7 @@ def check_epochs(run: Run, *, epoch_steps: int) -> None:
     if epochs != before:
         message = with_hints(
             f"this member has planned {before:,} epochs in this run, but now {epochs:,}",
-            "pass the steps of the whole run as steps=, and those already taken as resume_step=",
+            WHOLE_PLAN_HINT,
             f"for another number of epochs: {START_OVER_HINT}",
         )
         raise ConfigError(message, code=ErrorCode.CONFLICTING_SETTINGS, subject="steps")

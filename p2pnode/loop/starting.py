@@ -46,7 +46,7 @@ from p2pnode.loop.sessions.context import LoopContext
 from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify
-from p2pnode.protocols.api.phases import EndReason, Phase
+from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import are_equal
 from p2pnode.status.reach import invitation_document
@@ -154,6 +154,7 @@ def _start_node(
         header=header_with(context.schema.metadata),
         continue_finished=arguments.continue_finished,
         resume_step=arguments.resume_step,
+        is_next_trial=arguments.is_next_trial,
         covers_plan=_check_budget(arguments, context, settings),
         min_members=arguments.min_members,
         timeout_s=arguments.timeout_s,
@@ -226,19 +227,15 @@ def _catch_up(member: Member, node: NodeProcess) -> int:
     node.result_of_joining(node.submit(ReportSteps(steps)))
 
     pace = node.pace
+    if member.started.last_plan:
+        notify(returning.describe_changed_plan(member.started.last_plan, pace))
     if not arguments.is_quiet:
         with suppress(P2PNodeError, TimeoutError):
             status = node.call(ReadStatus())
             is_resumed = member.started.is_resumed
-            trains = (
-                arguments.trains and pace.has_quorum and pace.end_reason is not EndReason.MISSED
-            )
+            trains = arguments.trains and pace.has_quorum and not pace.has_missed_end
             report_start(status, is_resumed=is_resumed, steps=steps, trains=trains)
-    if (
-        arguments.resume_step != "run"
-        and steps < pace.first_step
-        and pace.end_reason is not EndReason.MISSED
-    ):
+    if arguments.resume_step != "run" and steps < pace.first_step and not pace.has_missed_end:
         if steps:
             notify(returning.describe_catching_up(steps, pace.first_step))
         else:
@@ -251,16 +248,16 @@ def _find_first_step(member: Member, node: NodeProcess) -> int:
     arguments = member.arguments
     session = member.session
     stated = None if arguments.resume_step == "run" else arguments.resume_step
-    if member.earlier_plans:
+    if earlier_plans := member.run.earlier_plans:
         with session.reading():
-            session.learner.authors.follow_changed_plan(member.earlier_plans[0])
+            session.learner.authors.follow_changed_plan(earlier_plans[0])
     published = session.learner.authors.published_steps
     if not arguments.plan:
         return max(member.loop.steps, published) if stated is None else stated
 
     def may_begin() -> bool:
         pace = node.pace
-        if pace.end_reason is EndReason.MISSED:
+        if pace.has_missed_end:
             return pace.phase is Phase.OVER
         return pace.has_quorum or (stated is not None and stated < pace.first_step)
 
@@ -272,16 +269,12 @@ def _find_first_step(member: Member, node: NodeProcess) -> int:
     apply_arrived(node, member.waiting)
     pace = node.pace
     if stated is None:
-        return (
-            arguments.plan
-            if pace.end_reason is EndReason.MISSED
-            else max(pace.resume_step, session.kept_steps)
-        )
-    if stated > pace.first_step and pace.end_reason is not EndReason.MISSED:
+        return arguments.plan if pace.has_missed_end else max(pace.resume_step, session.kept_steps)
+    if stated > pace.first_step and not pace.has_missed_end:
         _check_not_ahead(member, node)
     assert member.trainer is not None, "this is rank 0"
     if member.trainer.budget is not None:
-        first_step = arguments.plan if pace.end_reason is EndReason.MISSED else pace.first_step
+        first_step = arguments.plan if pace.has_missed_end else pace.first_step
         member.trainer.budget.check_replay(steps=stated, first_step=first_step, plan=arguments.plan)
     return stated
 

@@ -62,6 +62,7 @@ class JoinAttempts:
 
     def end_wait(self) -> None:
         self.waiting = None
+        self.proceed = None
 
     def record_download(self, received: int, size: int) -> None:
         """Record how many bytes of the initial weights have arrived. Any thread may call this."""

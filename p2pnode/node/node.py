@@ -661,7 +661,8 @@ class Node:
     def proceed(self) -> list[str]:
         """Go on without the members for which this member of a planned run is waiting.
 
-        They are not banned, and take part again when they return.
+        They are not banned, and take part again when they return. A script that waits at step 0
+        for the others to start over resumes its run instead.
 
         Returns:
             Their names. Members that have never come have none.
@@ -971,19 +972,14 @@ def not_running(state: NodeState) -> NotRunning:
 
 
 def setup_mismatch(
-    difference: str,
-    *,
-    opt_out: str,
-    repair: str = REPAIR_SETUP_HINT,
-    can_start_over: bool = False,
+    difference: str, *, opt_out: str, repair: str = REPAIR_SETUP_HINT
 ) -> ConfigError:
     """Return the error for a `SetupChecked` with a difference."""
-    restart = "stop, and then start at step 0" if can_start_over else NEW_RUN_HINT
     return ConfigError(
         with_hints(
             f"this member's {difference}, and such a difference can ruin the shared model",
             repair,
-            f"if the run's value is the wrong one, correct that, and have all members {restart}",
+            f"if the run's value is wrong, correct that, and have all members {NEW_RUN_HINT}",
             f"if the difference is intended, {opt_out}",
         ),
         code=ErrorCode.SETUP_MISMATCH,

@@ -53,6 +53,11 @@ class Pace:
         return self.end_reason is not EndReason.NONE
 
     @property
+    def has_missed_end(self) -> bool:
+        """See `EndReason.MISSED`."""
+        return self.end_reason is EndReason.MISSED
+
+    @property
     def is_frozen(self) -> bool:
         """True if this node's ledger no longer changes."""
         return self.phase in (Phase.FROZEN, Phase.OVER)
@@ -60,7 +65,7 @@ class Pace:
     @property
     def has_run_ended(self) -> bool:
         """True if this node's further steps in a planned run don't count."""
-        return self.phase is Phase.OVERRUN or self.end_reason is EndReason.MISSED
+        return self.phase is Phase.OVERRUN or self.has_missed_end
 
 
 OPEN_ENDED = Pace()

@@ -38,7 +38,7 @@ class Condition(Enum):
     NO_STEPS_LEFT = "it has a reason to end, or only evaluates"
     PAST_THE_END = "it is beyond its plan, and beyond a member that has finished"
     ALL_HAVE_STOPPED = "its last update is published, and no awaited member has steps left"
-    REOPENED = "a member with steps left has returned, or the ledger is being replaced"
+    REOPENED = "a member with steps left has returned, or its ledger is replaced or restored"
     AGREED = "a quorum and all awaited members state its ledger, and somebody has finished"
     NOBODY_LEFT = "it waits for nobody, but nobody has finished"
     SOMEBODY_BACK = "a member has returned"

@@ -29,7 +29,6 @@ from p2pnode.protocols.api.events import (
 )
 from p2pnode.protocols.api.jobs import PooledStatistics, StepsTaken, TakeSteps, Terms, Verdict
 from p2pnode.protocols.api.model_state import OPEN_ENDED, ModelState, SetupCheck
-from p2pnode.protocols.api.phases import EndReason
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.replication.events import BatchAdded, CutOff, PeerJoined, ReplicationEvent
@@ -298,8 +297,7 @@ class Rounds:
         self.is_finishing |= self.pace.has_stopped
         self._follow_pause(now)
         is_resting = self.pace.has_end and not self.pace.plan and self.is_paused
-        has_missed_end = self.pace.end_reason is EndReason.MISSED
-        may_publish = not (self._model.is_held or has_missed_end or is_resting)
+        may_publish = not (self._model.is_held or self.pace.has_missed_end or is_resting)
         if self.is_finishing and not (may_publish or is_training):
             self.has_finished = True
 

@@ -197,6 +197,7 @@ class RunNotice(Message):
         is_shared: While choosing, True if the sender has met other members in `run`.
         starts_over: While choosing, True if the sender is at step 0, and can take its whole plan.
         abandoned: The earlier attempts that the sender has given up for `run`.
+        trains: False if the sender only evaluates.
     """
 
     stage: RunStage = RunStage.TRAINING
@@ -210,6 +211,7 @@ class RunNotice(Message):
     is_shared: bool = False
     starts_over: bool = False
     abandoned: Annotated[tuple[RunId, ...], Cap(FINISHED_RUNS_MAX)] = ()
+    trains: bool = True
 
 
 @message(2)

@@ -39,12 +39,13 @@ from p2pnode.learning.privacy.randomness import unpredictable_generator
 from p2pnode.notices import notify
 from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.storage.directory import BUDGET_FILE
-from p2pnode.storage.runs import data_directory_of
+from p2pnode.storage.runs import RunState, data_directory_of, read_runs
 
 # Each noise level takes time to account for, so after the first 16 they are rounded down to a grid.
 EXACT_MAX = 16
 NOISE_GRID = 1.03
 FORECAST_STEPS_MAX = 10**9
+RECORDED_SHARE_MIN = 0.8  # Steps are recorded only when they are published. Not tuned.
 UNCOUNTED = "this loop's epsilon can't be counted"
 NO_OPACUS = (
     "private is set, but Opacus doesn't train all of this model; call its "
@@ -172,11 +173,14 @@ def check_spending_is_known(
     counter: StepCounter, private: Private, data_dir: Path, resume_step: int
 ) -> None:
     """Raise `ConfigError` if a script resumes, but its earlier steps are not accounted for."""
-    if private.is_remaining or _recorded_steps(counter, private, data_dir):
+    recorded = _recorded_steps(counter, private, data_dir).total()
+    # A member that has kept its directory may have skipped steps.
+    is_member = any(run.state is RunState.SHARED for run in read_runs(data_dir))
+    if private.is_remaining or recorded >= (1 if is_member else RECORDED_SHARE_MIN * resume_step):
         return
     message = with_hints(
-        f"the script resumes at step {resume_step:,}, but {data_dir} has no record of the privacy "
-        "budget that those steps have spent",
+        f"the script resumes at step {resume_step:,}, but {data_dir} has a record of the spent "
+        f"privacy budget for only {recorded:,} steps",
         f"copy {BUDGET_FILE} from the old data directory into it",
         'or state what is left, as in config={"private": {"epsilon": 2, "is_remaining": True}}',
     )

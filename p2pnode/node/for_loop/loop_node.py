@@ -98,6 +98,7 @@ class LoopNode(Node):
             min_members=start.min_members,
             timeout_s=start.timeout_s,
             resume_step=start.resume_step,
+            is_next_trial=start.is_next_trial,
             covers_plan=start.covers_plan,
             header=start.header,
             notify=lambda text, *hints: self._send(Notice(text, hints)),
@@ -116,6 +117,7 @@ class LoopNode(Node):
             peer_id=self.peer_id,
             run=entry.run,
             is_resumed=entry.is_resumed,
+            last_plan=entry.last_plan,
             is_finished=entry.is_finished,
         )
 
@@ -194,9 +196,7 @@ class LoopNode(Node):
             case SetupChecked(difference):
                 if difference:  # The loop stops a refused node.
                     self._refusal = setup_mismatch(
-                        difference,
-                        opt_out='pass config={"sparse.check_setup": False}',
-                        can_start_over=bool(self.config.steps),
+                        difference, opt_out='pass config={"sparse.check_setup": False}'
                     )
                 self._setup_checked.set()
 

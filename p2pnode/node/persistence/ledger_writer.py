@@ -3,6 +3,8 @@
 Batches are stored only up to a byte rate, which limits both disk wear and the memory of pending
 writes. The rest is skipped: the next ledger checkpoint contains it, and peers resend what a crash
 loses before then. On a full disk, the same write is retried until there is space.
+
+Only `complete` exceeds that rate, for the end of a script's epoch.
 """
 
 from __future__ import annotations

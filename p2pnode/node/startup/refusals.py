@@ -1,4 +1,4 @@
-"""The errors for the starts that `decide_start` refuses. A test follows each hint."""
+"""The errors for the starts that `decide_start` refuses."""
 
 from __future__ import annotations
 

@@ -129,6 +129,7 @@ class RunRequest:
     min_members: int = 1
     timeout_s: float = DAEMON_WAIT_S
     resume_step: int | Literal["run"] = "run"
+    is_next_trial: bool = False
     covers_plan: bool = True
     header: bytes = b""
     notify: Notify = _log
@@ -147,6 +148,7 @@ class RunEntry:
         run: The chosen run.
         notice: What the other members know about it.
         is_resumed: True if this member has been in the run before.
+        last_plan: Its plan at that time, if this start has changed it, and otherwise 0.
         has_leader: True if this member follows another into the run.
         may_have_peers: False if it has looked for other members of the run, and found none.
         is_finished: True if this member has finished the run, and only passes on its final model.
@@ -166,6 +168,7 @@ class RunEntry:
     ) -> None:
         self.request = request
         self.is_resumed = False
+        self.last_plan = 0
         self.has_leader = False
         self.is_rolled_back = False
         self._order = NO_ROLLBACK  # What `read_rollback` returned when the run was entered.
@@ -189,6 +192,8 @@ class RunEntry:
             min_members=request.min_members,
             serve=config.serve,
             is_script=self._is_loop,
+            trains=not config.evaluate_only,
+            is_next_trial=request.is_next_trial,
             may_start_over=request.covers_plan,
             may_begin=not (config.mode == "scalars" and self._stored.is_guest),
         )
@@ -338,7 +343,7 @@ class RunEntry:
             )
             decision = self._decide(reported)
             if isinstance(decision, Resume | Begin | Join):
-                self._driver.join_attempts.proceed = None
+                self._driver.join_attempts.proceed = None  # It is too late for that.
                 return decision
             if lines := self._describe_wait(decision, access, core):
                 activity, *hints = lines
@@ -367,13 +372,14 @@ class RunEntry:
                 return []
 
     def _describe_wait_for_return(self, core: CoreStatus) -> list[str]:
-        here = [each.name for each in core.visitors if may_meet(self.notice, each)]
+        choosing = (each for each in core.visitors if each.notice.stage is RunStage.CHOOSING)
+        here = [each.name for each in choosing if may_meet(self.notice, each)]
         others = f"members other than {list_names(here)}" if here else "other members"
         proceed = command("proceed", self._config.data_dir)
         return [
             f"waiting for the interrupted run's {others}; it starts over if all come at step 0",
             f"to resume it instead, run {proceed}",
-            *([] if here else [f"the run may have ended: {GET_FINAL_MODEL}"]),
+            *([] if core.visitors else [f"the run may have ended: {GET_FINAL_MODEL}"]),
         ]
 
     def _describe_wait_for_partner(self, core: CoreStatus) -> str:
@@ -554,6 +560,7 @@ class RunEntry:
         self._announce_start(run.name, run.id, read_rollback(run), run.abandoned)
         plan = self._config.steps
         if run.plan and plan not in (0, run.plan) and not run.is_finished:
+            self.last_plan = run.plan
             earlier_plans = tuple(dict.fromkeys((*run.earlier_plans, run.plan)))
             run = replace(run, plan=plan, earlier_plans=earlier_plans)
             await self._on_disk(partial(save_run, run))

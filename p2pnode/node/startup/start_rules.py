@@ -59,6 +59,7 @@ class Stated:
         plan: 0 unless the member has a number of steps.
         may_start_over: False if its privacy budget can't cover the plan again, or a person has
             decided to resume.
+        is_next_trial: True if the script has caught an error, and comes with a new model.
         may_begin: False if only the swarm's creator can begin a run, as in `scalars` mode.
     """
 
@@ -69,6 +70,8 @@ class Stated:
     min_members: int = 1
     serve: bool = False
     is_script: bool = True
+    trains: bool = True
+    is_next_trial: bool = False
     may_start_over: bool = True
     may_begin: bool = True
 
@@ -76,6 +79,12 @@ class Stated:
     def has_checkpoint(self) -> bool:
         """True if the script resumes from a checkpoint of its own."""
         return self.resume_step not in (0, "run")
+
+    @property
+    def starts_over(self) -> bool:
+        """True if the script would train from the beginning, if it were alone."""
+        is_at_start = self.resume_step == 0 or (self.is_next_trial and not self.has_checkpoint)
+        return is_at_start and bool(self.plan) and self.may_start_over
 
     @property
     def takes_any(self) -> bool:
@@ -221,7 +230,8 @@ class _Start:
             name=stated.name if run is None else run.name,
             takes_any=stated.takes_any,
             finished=finished[-FINISHED_RUNS_MAX:],
-            starts_over=bool(stated.plan) and stated.resume_step == 0 and stated.may_start_over,
+            starts_over=stated.starts_over,
+            trains=stated.trains,
         )
         if run is None or not self._can_enter(run) or self._is_rolled_back(run):
             return notice
@@ -306,6 +316,8 @@ class _Start:
             if self._serves(run):
                 return self._lead(run) if reported.has_heard_all else Wait.REPORTS
         visitors = self._possible_partners(reported)
+        if run and not self._stated.trains and (ahead := self._find_ahead(run, visitors)):
+            return self._follow_ahead(run, ahead, reported)
         if self._attempt and (decision := self._start_over(self._attempt, visitors, reported)):
             return decision
         return self._choose(self.notice, self._without_finishers(visitors), reported)
@@ -348,9 +360,10 @@ class _Start:
         """Apply the rule in the module docstring. Return None if the run goes on."""
         roster = reported.roster
         partners = {peer for peer in roster.members if peer in run.partners}
+        # One that only evaluates has no say, and follows at its next start.
+        visitors = [each for each in visitors if each.notice.trains or each.notice.run != run.id]
         here = [each for each in visitors if may_meet(self.notice, each)]
-        new_runs = {each.notice.run for each in here if run.id in each.notice.abandoned}
-        ahead = [each for each in here if each.notice.run in new_runs - {run.id, b""}]
+        ahead = self._find_ahead(run, here)
         willing = {each.peer for each in here if each in ahead or _gives_up(each.notice, run)}
 
         involved = {
@@ -358,14 +371,24 @@ class _Start:
         }
         involved |= partners & {each.peer for each in visitors if run.id in each.notice.finished}
         if not involved <= willing:
-            return None
+            # The others may be about to give up that trial too.
+            return Wait.RETURN if self._stated.is_next_trial and reported.expects_more else None
         if not (partners <= willing or any(each.peer == roster.creator for each in ahead)):
             has_quorum = 1 + len(here) >= self._stated.min_members
             return None if has_quorum and not reported.expects_more else Wait.RETURN
         if ahead:
-            unbound = replace(self.notice, run=b"", is_shared=False)
-            return self._choose(unbound, ahead, reported, abandoned=run)
+            return self._follow_ahead(run, ahead, reported)
         return self._choose(self.notice, visitors, reported, abandoned=run)
+
+    def _find_ahead(self, run: Run, visitors: Sequence[Visitor]) -> list[Visitor]:
+        """Return the members in a later attempt, including those that have no record of `run`."""
+        here = [each for each in visitors if may_meet(self.notice, each)]
+        later = {each.notice.run for each in here if run.id in each.notice.abandoned}
+        return [each for each in here if each.notice.run in later - {run.id, b""}]
+
+    def _follow_ahead(self, run: Run, ahead: Sequence[Visitor], reported: Reported) -> Decision:
+        unbound = replace(self.notice, run=b"", is_shared=False)
+        return self._choose(unbound, ahead, reported, abandoned=run)
 
     def _choose(
         self,

@@ -243,7 +243,7 @@ class Attendance:
         counted = {member.record.author for member in trainers if _counts(member)}
         if own.trains:
             counted.add(own.author)
-        self._successions = _find_successions([*records, *self.banned.values()])
+        self._successions = _find_successions([*records, *self.banned.values()], self._min_members)
         doubles = sum(
             max(0, len(each.members & counted) - each.sites) for each in self._successions
         )
@@ -365,9 +365,11 @@ class Attendance:
         return [member for member in self.members.values() if member.record.trains]
 
 
-def _find_successions(records: list[ProgressRecord]) -> set[_Succession]:
+def _find_successions(records: list[ProgressRecord], min_members: int) -> set[_Succession]:
     """A predecessor has the name of its successor, or if nobody has, at least its plan."""
     trainers = [record for record in records if record.trains]
+    if sum(not record.is_successor for record in trainers) < min_members:
+        return set()  # A run begins with a quorum, so the predecessor is not among these.
     successions = set()
     for successor in (record for record in trainers if record.is_successor):
         group = [each for each in trainers if each.name == successor.name]

@@ -168,7 +168,8 @@ class Collective:
         if not counts:
             records = (own, *self._attendance.records)
             trainers = [each for each in records if each.makes_calls and each.counted_steps]
-            counts = {max(result.callers, sum(not each.is_successor for each in trainers))}
+            sites = set(_names(each for each in trainers if not each.is_successor))
+            counts = {max(result.callers, len(sites))}
         return max(counts - {result.callers}, default=0)
 
     def _new_id(self) -> bytes:

@@ -131,7 +131,7 @@ def is_match(own: ProgressRecord, other: ProgressRecord) -> bool:
 
 def may_still_call(own: ProgressRecord, other: ProgressRecord) -> bool:
     """Return True if a member that has made no matching call has not passed this call either."""
-    if not other.makes_calls:
+    if not (other.plan and other.makes_calls):
         return False
     if own.is_finished or other.is_finished:
         return own.is_finished and other.is_finished and not other.call

@@ -477,9 +477,9 @@ class ProgressMode(RecordStore[ProgressRecord]):
             case Condition.ALL_HAVE_STOPPED:
                 return self._have_all_stopped
             case Condition.REOPENED:
-                return not self._have_all_stopped
+                return self._is_restored or not self._have_all_stopped
             case Condition.AGREED:
-                return self._is_restored or (self._is_settled(now) and self._has_anyone_finished)
+                return self._is_settled(now) and self._has_anyone_finished
             case Condition.NOBODY_LEFT:
                 return self._is_settled(now) and not self._has_anyone_finished
             case Condition.SOMEBODY_BACK:

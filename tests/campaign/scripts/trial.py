@@ -186,6 +186,9 @@ class Trial:
         published = self._steps[index] - (1 - COUNTED_STEPS_MIN) * self._sites[index].plan
         if Kind.BLACKOUT in self._kinds:  # Only the finished epochs survive.
             published -= self._sites[index].plan / EPOCHS
+        may_start_over = self._kinds & {Kind.BLACKOUT, Kind.CORRECTION}
+        if self._steps[index] and not (swarm.is_resumed or may_start_over):
+            self._failures[Check.RESUMED] = f"member {index} has started over"
         self._replays.pop(index, None)
         if swarm.is_resumed and swarm.steps < published:
             self._replays[index] = published, swarm.status().ledger.own_steps

@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 from p2pnode.cli.render import ExitStatus
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import ask
+from p2pnode.storage.directory import NEW_RUN_HINT
 from p2pnode.storage.runs import read_runs
 from p2pnode.storage.safetensors import read_header
 from tests.support.commands import command
@@ -83,3 +84,8 @@ def test_daemons_with_unequal_plans_exit_with_one_model(tmp_path: Path) -> None:
     assert command("export", path, "--data-dir", ann).returncode == ExitStatus.OK
     requeued = {name: value for name, value in load_file(path).items() if value.dim()}
     torch.testing.assert_close(requeued, exports[0], rtol=0, atol=0)
+
+    with daemon(ann, "--steps", "20") as changed:
+        assert NEW_RUN_HINT in wait_for_exit(changed, ExitStatus.BAD_INPUT)
+    with daemon(ann, "--steps", "20", "--run", "next") as renamed:
+        wait_for_exit(renamed, ExitStatus.OK)

@@ -100,9 +100,8 @@ def test_resumes_after_ctrl_c_and_a_second_join(ann: Site, capsys: Captured) -> 
 
     fresh = network()  # The cell that builds the model is run again too.
     with ann.join(math.inf, fresh) as third:
-        assert second.run.is_finished
-        assert third.steps == 0
-        assert all(map(torch.equal, fresh.parameters(), network().parameters()))
+        assert (third.run.id, third.steps) == (first.run.id, first.steps)
+        assert "warning: this new model continues" in capsys.readouterr().err
     assert third.close().reason is p2pnode.OutcomeReason.ALONE
     assert capsys.readouterr().err.endswith(f"p2pnode: {third.outcome}\n")
     assert "ERROR" not in (ann.directory / "node.log").read_text()

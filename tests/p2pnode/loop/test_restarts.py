@@ -22,7 +22,6 @@ from p2pnode import AlertCode, OutcomeReason
 from p2pnode.errors import ErrorCode, P2PNodeError
 from p2pnode.loop.planned import RESULT_REPEATED
 from p2pnode.monitoring.client import ask, fetch_status
-from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.status.holdup import GET_FINAL_MODEL, HoldupCause
 from tests.p2pnode.loop.test_opacus import make_steps, private_loop
 from tests.support.commands import command
@@ -94,10 +93,7 @@ def test_a_person_lets_the_run_go_on_and_the_member_returns_at_its_position(
     ann: Site, bob: Site, tmp_path: Path
 ) -> None:
     meet({ann: PLAN, bob: PLAN}, patience_s=0)
-    # The position counts published steps, which a lone node withholds just after its start.
-    grace_ends_s = ann.swarm.status().uptime_s + LAPTOP.startup_grace_s
     at_once(partial(ann.train, 30), partial(bob.train, 30))
-    wait_for(lambda: ann.swarm.status().uptime_s > grace_ends_s, "the end of the startup grace")
     bob.swarm.suspend()
     training = in_thread(partial(ann.train, 40))
     assert "p2pnode proceed" in wait_for_cause(ann, HoldupCause.SILENT)

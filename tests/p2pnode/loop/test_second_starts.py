@@ -1,4 +1,4 @@
-"""People stop their scripts, change something, and start again. Each hint of an error is tried."""
+"""People stop their scripts, change something, and start again. They follow the hints."""
 
 from __future__ import annotations
 
@@ -23,13 +23,21 @@ from p2pnode import ConfigError, ErrorCode
 from p2pnode.learning.sparse.authors import Authors
 from p2pnode.status.holdup import HoldupCause
 from p2pnode.storage.directory import BUDGET_FILE
+from tests.p2pnode.integrations.frameworks import (
+    Classifier,
+    as_rows,
+    needs_frameworks,
+    training_arguments,
+)
 from tests.p2pnode.loop.test_opacus import make_steps, private_loop
 from tests.p2pnode.loop.test_restarts import wait_for_cause
 from tests.p2pnode.loop.test_runs import is_choosing
 from tests.support.commands import command
 from tests.support.errors import raises
 from tests.support.processes import ROOT
+from tests.support.scripts import invitation_of
 from tests.support.sites import (
+    ALONE,
     LOSS_MAX,
     Captured,
     Site,
@@ -207,15 +215,39 @@ def test_run_all_in_a_notebook_suspends_the_run(ann: Site, bob: Site, capsys: Ca
     assert not any(member.is_partial for member in ann.swarm.outcome.members)
 
 
-def test_the_next_trial_is_new_if_all_have_given_up_the_last(ann: Site, bob: Site) -> None:
+@pytest.mark.parametrize("resume_step", [0, "run"])
+def test_the_next_trial_is_new_if_all_have_given_up_the_last(
+    ann: Site, bob: Site, resume_step: Any
+) -> None:
     def script(site: Site) -> None:
         with suppress(TimeoutError), site.join(PLAN, min_members=2):
             train(site, 2)
+            time.sleep(8 * (site is bob))
             raise TimeoutError("the trial is pruned")
-        site.join(PLAN, min_members=2)
+        site.join(PLAN, min_members=2, resume_step=resume_step)
         assert torch.equal(site.weights, weights_of(network()))
 
     everywhere(script, ann, bob)
+
+
+def test_an_evaluator_holds_up_no_epoch_and_follows_a_new_attempt(
+    ann: Site, bob: Site, cat: Site
+) -> None:
+    meet({ann: PLAN, bob: PLAN, cat: 0})
+    everywhere(partial(train, until=1), ann, bob)
+    at_once(ann.swarm.suspend, bob.swarm.suspend)
+    meet({ann: PLAN, bob: PLAN})
+    assert not ann.swarm.is_resumed
+    assert cat.join(0).run.id == ann.swarm.run.id
+
+
+def test_a_leftover_checkpoint_is_refused_in_a_new_run(ann: Site, bob: Site) -> None:
+    joining = in_thread(partial(ann.join, PLAN, min_members=2))
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "resume_step"):
+        bob.join(PLAN, min_members=2, resume_step=STOP)
+    bob.join(PLAN, min_members=2)
+    joining.result(COME_S)
+    end_well(ann, bob)
 
 
 # Another plan
@@ -266,6 +298,33 @@ def test_a_plan_of_only_the_remaining_steps_is_refused(ann: Site, bob: Site, kil
         train(bob)
     bob.join(PLAN, min_members=2, resume_step=STOP)
     end_well(ann, bob)
+
+
+def test_a_loop_without_epochs_confirms_a_plan_that_looks_like_its_rest(ann: Site) -> None:
+    ann.join(PLAN)
+    ann.train(STOP)
+    ann.join(PLAN - STOP, resume_step="run")
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "steps"):
+        ann.train(1)
+    ann.join(PLAN - STOP, resume_step="run")
+    assert ann.finish(PLAN - STOP).is_final
+
+
+def test_more_epochs_before_the_end_need_all_to_start_over(ann: Site, bob: Site) -> None:
+    begin(ann, bob)
+    bob.swarm.suspend()
+    bob.join(2 * PLAN, min_members=2)
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "steps"), bob.swarm:
+        train(bob)
+    ann.swarm.suspend()
+    meet({ann: 2 * PLAN, bob: 2 * PLAN})
+    everywhere(partial(train, until=1), ann, bob)
+
+
+def test_serving_needs_a_finished_run(ann: Site) -> None:
+    with raises(ErrorCode.NO_RUN_TO_RESUME, "serve"):
+        ann.join(PLAN, config={"serve": True})
+    ann.join(PLAN).suspend()
 
 
 def test_more_epochs_after_the_end(ann: Site, bob: Site) -> None:
@@ -369,6 +428,42 @@ def test_a_finished_epoch_survives_a_kill_of_all(
     assert torch.equal(ann.weights, weights)
     with ann.swarm.shared():
         assert torch.equal(ann.swarm.model[0].running_var, variances)
+
+
+@needs_frameworks
+@pytest.mark.filterwarnings("ignore")
+def test_a_callbacks_checkpoint_survives_a_kill_of_all(ann: Site, bob: Site, kill: Kill) -> None:
+    from transformers import Trainer, TrainerCallback
+
+    from p2pnode.integrations.transformers import SwarmCallback
+
+    weights: dict[Site, list[torch.Tensor]] = {ann: [], bob: []}
+
+    def script(site: Site, *, resumes: bool) -> None:
+        class Stop(TrainerCallback):
+            def on_train_begin(self, *args: Any, **kwargs: Any) -> None:
+                site.swarm = ours.swarm
+                if resumes:
+                    self.on_save()
+
+            def on_save(self, *args: Any, **kwargs: Any) -> None:
+                weights[site].append(site.weights)
+                raise TimeoutError
+
+        invitation = None if site is ann or resumes else invitation_of(ann.directory)
+        ours = SwarmCallback(
+            min_members=2, data_dir=site.directory, invitation=invitation, config=ALONE
+        )
+        settings = training_arguments(site.directory.with_suffix(".out"), save_strategy="epoch")
+        rows = as_rows(torch.randn(160, 8), torch.arange(160) % 3)
+        trainer = Trainer(Classifier(), settings, train_dataset=rows, callbacks=[ours, Stop()])
+        with suppress(TimeoutError):
+            trainer.train(resume_from_checkpoint=resumes)
+
+    everywhere(partial(script, resumes=False), ann, bob)
+    kill(ann, bob)
+    everywhere(partial(script, resumes=True), ann, bob)
+    assert all(torch.equal(saved, resumed) for saved, resumed in weights.values())
 
 
 def test_short_epochs_write_updates_instead_of_checkpoints(

@@ -116,6 +116,7 @@ TABLE = {
     "interrupted | at step 0 | are all at step 0, or there are none": lambda: [
         (start(RUN, *ALL), STARTS_OVER),
         (start(RUN, *ALL, plan=7), STARTS_OVER),
+        (start(RUN, *ALL, training(STRANGER, trains=False)), STARTS_OVER),
         (start(RUN, FRESH, at_zero(CAT)), STARTS_OVER),
         (start(RUN, ahead(BOB), at_zero(CAT)), Join(ahead(BOB), abandoned=RUN)),
         (start(RUN, ahead(CREATOR)), Join(ahead(CREATOR), abandoned=RUN)),
@@ -145,6 +146,9 @@ TABLE = {
     "interrupted | with other `steps`, at a checkpoint or as a daemon |": lambda: [
         (start(RUN, IN_RUN, plan=200, resume_step=40), Refuse.PLAN_CHANGED),
         (start(RUN, plan=200, **DAEMON), Refuse.PLAN_CHANGED),
+    ],
+    "interrupted | only to evaluate | have started over": lambda: [
+        (start(RUN, ahead(BOB), plan=0, trains=False), Join(ahead(BOB), abandoned=RUN))
     ],
     "interrupted, and open-ended | in any way |": lambda: [
         (start(OPEN_ENDED, *ALL, plan=0), Resume(OPEN_ENDED))
