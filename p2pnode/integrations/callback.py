@@ -14,7 +14,8 @@ from typing import Any
 
 from torch import nn
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.integrations.schedule import Schedule, find_conflict
 from p2pnode.learning.sharing import Share
 from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.swarm import Swarm, join
@@ -134,22 +135,22 @@ class LoopCallback:
             notify(PRIVATE_DECISIONS)
         return self.swarm
 
-    def _check_same_schedule(self, counts: Sequence[float], *, setting: str, remedy: str) -> None:
+    def _check_same_schedule(self, own: Schedule, *, setting: str, hints: Sequence[str]) -> None:
         """Refuse members that start together, but would not wait for each other at the same times.
 
         Args:
-            counts: How often in its plan this trainer waits, for each kind of occasion.
-            setting: The trainer's setting that can make these differ.
-            remedy: What to do about that.
+            own: When this trainer waits.
+            setting: The trainer's setting that can make the schedules differ.
+            hints: What to do about that.
         """
         assert self.swarm is not None
-        if self.swarm.steps or self.swarm.hooks.is_same_for_all("schedule", counts):
+        if self.swarm.steps or not (conflict := find_conflict(own, self.swarm.hooks)):
             return
-        self.swarm.close(wait=False)
+        self.swarm.suspend()  # The corrected script must find the run unfinished.
         self.swarm = None
+        line = f"members evaluate or save at different points of their plans: {conflict}"
         raise ConfigError(
-            "members must evaluate and save at the same fractions of their plans to keep the same "
-            f"model, but their {setting} or the lengths of their epochs prevent that; {remedy}",
+            with_hints(line, *hints),
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject=setting,
         )

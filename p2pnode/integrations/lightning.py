@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from p2pnode.integrations.callback import LoopCallback, count_samples
+from p2pnode.integrations.schedule import Schedule
 from p2pnode.notices import notify
 
 try:
@@ -25,6 +26,11 @@ LOCAL_AVERAGE = (
     "warning: {name} averages this member's local weights after its steps, so members save "
     "different models; let its should_update() return `epoch_idx is not None`, which averages the "
     "shared model after each epoch"
+)
+SCHEDULE_HINTS = (
+    "use the same max_epochs at all sites, and no max_steps or val_check_interval",
+    "or use the same max_steps and val_check_interval at all sites, with "
+    "check_val_every_n_epoch=None",
 )
 
 
@@ -67,15 +73,12 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
             )
         swarm.hooks.call_while_waiting(partial(_exit_after_sigterm, trainer))
         steps = steps or swarm.hooks.plan
-        validations = _count_validations(trainer, steps) if self._decides_jointly else 0.0
-        self._check_same_schedule(
-            [_count_epochs(trainer, steps), validations],
-            setting="val_check_interval" if validations else "max_steps",
-            remedy=(
-                "give all the same max_epochs and validate once per epoch, or give all the same "
-                "max_steps and val_check_interval, with check_val_every_n_epoch=None"
-            ),
-        )
+        if self._decides_by_steps(trainer):
+            schedule = _step_schedule(trainer, steps)
+        else:
+            schedule = Schedule(epochs=_count_epochs(trainer, steps))
+        setting = "val_check_interval" if schedule.evaluations else "max_steps"
+        self._check_same_schedule(schedule, setting=setting, hints=SCHEDULE_HINTS)
         _warn_of_local_averages(trainer, steps)
 
     def on_train_batch_start(
@@ -114,16 +117,28 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
             self._pool_monitored(trainer, trainer.val_dataloaders)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Load the shared weights for the checkpoint that follows the epoch."""
-        self._hold_shared(wait=_meets_after_epochs(trainer))
-        if _meets_after_epochs(trainer):
-            self._pool_monitored(trainer, trainer.train_dataloader)
+        """Load the shared weights for the checkpoint that follows the epoch.
 
-    def _pool_monitored(self, trainer: Trainer, loader: Any) -> None:
+        If members validate within epochs, only some may have just done so. So the calls here must
+        differ from those of a validation.
+        """
+        meets = _meets_after_epochs(trainer)
+        self._hold_shared(wait=meets and not self._decides_by_steps(trainer))
+        if meets:
+            self._pool_monitored(trainer, trainer.train_dataloader, prefix="epoch ")
+
+    def _decides_by_steps(self, trainer: Trainer) -> bool:
+        """Return True if members wait for validations that don't only follow epochs."""
+        is_whole_epoch = trainer.val_check_batch == trainer.num_training_batches
+        follows_epochs = is_whole_epoch and _meets_after_epochs(trainer)
+        return self._decides_jointly and trainer.enable_validation and not follows_epochs
+
+    def _pool_monitored(self, trainer: Trainer, loader: Any, *, prefix: str = "") -> None:
         metrics = trainer.callback_metrics
-        own = {name: float(metrics[name]) for name in _monitored(trainer) if name in metrics}
+        tensors = {prefix + name: metrics[name] for name in _monitored(trainer) if name in metrics}
+        own = {name: float(value) for name, value in tensors.items()}
         for name, value in self._pool(own, samples=count_samples(loader)).items():
-            metrics[name].data.fill_(value)  # The trainer refills the mapping from these tensors.
+            tensors[name].data.fill_(value)  # The trainer refills the mapping from these tensors.
 
     def on_save_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
@@ -183,15 +198,27 @@ def _count_epochs(trainer: Trainer, steps: int) -> float:
     return steps / epoch_steps
 
 
-def _count_validations(trainer: Trainer, steps: int) -> float:
-    """Return the number of validations, or 0 if they only follow epochs."""
-    interval = trainer.val_check_batch  # None if it is a duration.
-    batches = trainer.num_training_batches
-    if not trainer.enable_validation or (interval == batches and _meets_after_epochs(trainer)):
-        return 0.0
-    if _meets_after_epochs(trainer) and batches != math.inf:
-        return float(_count_epochs(trainer, steps) * batches / (interval or 1))
-    return float(steps * trainer.accumulate_grad_batches / (interval or 1))
+def _step_schedule(trainer: Trainer, steps: int) -> Schedule:
+    """Return the schedule of a trainer that validates after a number of batches."""
+    epochs = _count_epochs(trainer, steps)
+    interval = trainer.val_check_batch or 1  # None if it is a duration.
+    accumulation = trainer.accumulate_grad_batches
+    total_batches = steps * accumulation
+    # The interval starts again after this many batches.
+    period = trainer.num_training_batches if _meets_after_epochs(trainer) else total_batches
+    if not steps or math.inf in (period, interval):
+        return Schedule(epochs=epochs, evaluations=total_batches / interval)
+    period_steps = math.ceil(period / accumulation)
+    periods, remaining_steps = divmod(steps, period_steps)
+    validations = periods * (period // interval) + remaining_steps * accumulation // interval
+    last_batch = min(period, total_batches) // interval * interval
+    last_step = period_steps if last_batch == period else last_batch // accumulation
+    return Schedule(
+        epochs=epochs,
+        evaluations=validations,
+        position=last_step / steps,
+        interval=max(1, interval // accumulation) / steps,
+    )
 
 
 def _warn_of_local_averages(trainer: Trainer, steps: int) -> None:

@@ -16,6 +16,13 @@ from torch.utils.hooks import RemovableHandle
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from p2pnode.integrations.callback import LoopCallback, count_samples
+from p2pnode.integrations.schedule import Schedule
+
+SCHEDULE_HINTS = (
+    'use the same num_train_epochs at all sites, with eval_strategy and save_strategy "epoch", '
+    "and no max_steps",
+    "or use the same max_steps and eval_steps at all sites, and evaluate and save by steps",
+)
 
 
 class _LossHook:
@@ -82,15 +89,24 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         if decides_by_steps or self._waits_after_epochs:
             epochs = _count_epochs(args, state, loader) if self._waits_after_epochs else 0.0
             self._check_same_schedule(
-                [epochs, state.max_steps / state.eval_steps if decides_by_steps else 0.0],
+                self._step_schedule(state, epochs) if decides_by_steps else Schedule(epochs=epochs),
                 setting="eval_steps" if decides_by_steps else "max_steps",
-                remedy=(
-                    "give all the same num_train_epochs, and evaluate and save by epoch, or give "
-                    "all the same max_steps and eval_steps, and evaluate and save by steps"
-                ),
+                hints=SCHEDULE_HINTS,
             )
         self._loss_hook = _LossHook()
         self._hook_handle = model.register_forward_hook(self._loss_hook)
+
+    def _step_schedule(self, state: TrainerState, epochs: float) -> Schedule:
+        ratio = state.max_steps / state.eval_steps
+        if self._waits_after_epochs:  # Rounding could move an evaluation past the end of an epoch.
+            return Schedule(epochs=epochs, evaluations=ratio)
+        evaluations = math.ceil(ratio)  # The last evaluation is at the end of every member's plan.
+        return Schedule(
+            epochs=epochs,
+            evaluations=evaluations,
+            position=(evaluations - 1) / ratio,
+            interval=1 / ratio,
+        )
 
     def _remove_hook(self) -> None:
         if self._hook_handle is not None:
@@ -103,6 +119,9 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         """Exchange updates, and load the shared weights if the trainer evaluates or saves next."""
         if self.swarm is not None:
             self.swarm.step(self._loss_hook.loss)
+            if self._decides_jointly and args.eval_strategy == "steps":
+                # Older trainers evaluate the last step only if `eval_steps` divides the plan.
+                control.should_evaluate |= state.global_step >= state.max_steps
             self._prepare_model(control, wait=control.should_evaluate and self._decides_jointly)
 
     def on_epoch_end(

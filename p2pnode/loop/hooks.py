@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from p2pnode.loop.lifecycle import Lifecycle
 from p2pnode.loop.member import Member
+from p2pnode.loop.planned import Comparison
 from p2pnode.loop.stepping import Stepper
 from p2pnode.loop.swapping import WeightSwap
 
@@ -37,7 +38,9 @@ class CallbackHooks:
         """Like `Swarm.mean`, but it matches only the calls of other callbacks."""
         return self._stepper.mean(metrics, weight, caller="callback")
 
-    def is_same_for_all(self, topic: str, values: Sequence[float]) -> bool:
-        """Return False if a member of a planned run makes this call with other values."""
+    def compare(self, topic: str, values: Sequence[float]) -> Comparison:
+        """See `PlannedRun.compare`. An open-ended run compares nothing."""
         planned = self._member.planned
-        return planned is None or planned.is_same_for_all(topic, values)
+        if planned is None:
+            return Comparison(is_unanimous=True, mean=tuple(values))
+        return planned.compare(topic, values)

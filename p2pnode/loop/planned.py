@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from p2pnode.errors import with_hints
 from p2pnode.ipc.calls import ApplyArrived, CallMean, ReportSteps
@@ -40,6 +41,14 @@ RESULT_UNKNOWN = (
     "mean() returns NaN, because the members' result for this step is no longer known; "
     + _COPY_BEST
 )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """Whether all members have passed the same values, and their unweighted mean."""
+
+    is_unanimous: bool
+    mean: tuple[float, ...]
 
 
 class PlannedRun:
@@ -163,10 +172,20 @@ class PlannedRun:
 
         return self._waiting.with_node(compare, bool)
 
-    def is_same_for_all(self, layout: str, values: Sequence[float]) -> bool:
-        """Return False if a member that makes this call too has other values."""
-        call = CallMean(layout, 0.0, tuple(values))
-        return self._waiting.with_node(lambda node: self._ask(node, call).is_unanimous, bool)
+    def compare(self, layout: str, values: Sequence[float]) -> Comparison:
+        """Compare values with the members that make this call too.
+
+        A repeated result does not cover these values. So it counts as a call that nobody else has
+        made, and so does an unknown result.
+        """
+
+        def ask(node: NodeProcess) -> Comparison:
+            result = self._ask(node, CallMean(layout, 1.0, tuple(values)))
+            if result.is_repeated or not result.values:
+                return Comparison(is_unanimous=True, mean=tuple(values))
+            return Comparison(is_unanimous=result.is_unanimous, mean=result.values)
+
+        return self._waiting.with_node(ask, Comparison)
 
     def compare_loaded_weights(self, outcome: Outcome) -> None:
         """After the end, warn if other members' scripts have loaded other weights than this one."""

@@ -301,3 +301,116 @@ def test_an_average_of_local_steps_is_reported(lab: InlineLab, capsys: Captured)
 def test_a_stream_without_a_length_needs_steps(ann: Site) -> None:
     with raises(ErrorCode.INVALID_VALUE):
         fit_without_a_monitor(ann.directory, variant="stream")
+
+
+def keep_best_in_lightning(directory: Path, data: tuple[Tensor, Tensor], **settings: Any) -> Any:
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    from p2pnode.integrations.lightning import SwarmCallback
+
+    best = ModelCheckpoint(directory / "best", monitor="val_loss", save_top_k=-1)
+    ours = SwarmCallback(run="main", min_members=2, data_dir=directory / "node", config=ALONE)
+    rows = TensorDataset(*data)
+    trainer = lightning_trainer(callbacks=[best, ours], **settings)
+    trainer.fit(lightning_classifier()(), DataLoader(rows), DataLoader(rows, BATCH_SIZE))
+    paths = [best.best_model_path, *best.best_k_models]
+    return [weights_digest(torch.load(path)["state_dict"]) for path in paths]
+
+
+def keep_best_in_transformers(directory: Path, data: tuple[Tensor, Tensor], **settings: Any) -> Any:
+    from transformers import Trainer
+
+    from p2pnode.integrations.transformers import SwarmCallback
+
+    strategy = "steps" if "eval_steps" in settings else "epoch"
+    arguments = training_arguments(
+        directory,
+        per_device_train_batch_size=1,
+        learning_rate=0.02,
+        eval_strategy=strategy,
+        save_strategy=strategy,
+        save_steps=settings.get("eval_steps", 1),
+        load_best_model_at_end=True,
+        **settings,
+    )
+    ours = SwarmCallback(run="main", min_members=2, data_dir=directory / "node", config=ALONE)
+    rows = as_rows(*data)
+    net = Classifier()
+    trainer = Trainer(net, arguments, train_dataset=rows, eval_dataset=rows, callbacks=[ours])
+    trainer.train()
+    saved = sorted(weights_digest(load_file(path)) for path in directory.glob("out/*/model.*"))
+    return [weights_digest(net.state_dict()), *saved]
+
+
+def keep_best(directory: Path, *, settings: dict[str, Any]) -> Any:
+    """Return the digests of the best model and all checkpoints. Epochs have 19 and 40 steps."""
+    batches = {"ann": 19, "bob": 40}[directory.name]
+    inputs, labels = make_data(directory.name, seed=0)
+    is_lightning = settings.keys() & {"max_epochs", "val_check_interval"}
+    fit = keep_best_in_lightning if is_lightning else keep_best_in_transformers
+    return fit(directory, (inputs[:batches], labels[:batches]), **settings)
+
+
+@pytest.mark.third_party
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"num_train_epochs": 4, "eval_steps": 0.1},
+        {"num_train_epochs": 1, "eval_steps": 0.25},
+        {"max_epochs": 2, "val_check_interval": 0.25},
+        {"max_epochs": 3, "val_check_interval": 0.5, "accumulate_grad_batches": 2},
+    ],
+    ids=str,
+)
+def test_equal_fractions_give_the_same_files_despite_rounding(
+    settings: dict[str, Any], lab: InlineLab, capsys: Captured
+) -> None:
+    ann, bob = run_both(partial(keep_best, settings=settings), lab)
+    assert not [line for line in warnings_in(capsys) if "invitation" not in line]
+    assert ann == bob
+
+
+@pytest.mark.third_party
+@pytest.mark.parametrize(
+    ("refused", "numbers", "advised"),
+    [
+        ({"num_train_epochs": 2, "eval_steps": 20}, ("2", "4", "3"), {"num_train_epochs": 2}),
+        ({"max_steps": 38}, ("2", "0.95", "1.475"), {"max_steps": 38, "eval_steps": 10}),
+        ({"max_epochs": 2, "val_check_interval": 5}, ("6", "16", "11"), {"max_epochs": 2}),
+        (
+            {"max_epochs": 1, "val_check_interval": 0.25},
+            ("84.2%", "100.0%", "100.0%"),
+            {"max_epochs": 1},
+        ),
+        (
+            {"max_epochs": 3, "val_check_interval": 0.25, "accumulate_grad_batches": 2},
+            ("26.7%", "33.3%", "26.7%"),
+            {"max_epochs": 3, "accumulate_grad_batches": 2},
+        ),
+        (
+            {"max_epochs": 9, "max_steps": 38},
+            ("2", "0.95", "1.475"),
+            {"max_steps": 38, "val_check_interval": 10, "check_val_every_n_epoch": None},
+        ),
+        pytest.param(
+            {"num_train_epochs": 2, "eval_steps": 20},
+            ("2", "4", "3"),
+            {"max_steps": 60, "eval_steps": 20},
+        ),
+    ],
+    ids=["evaluations", "epochs", "validations", "drift", "accumulation", "max_steps", "new plan"],
+)
+def test_refusal_states_the_numbers_and_its_advice_works_in_the_same_named_run(
+    refused: dict[str, Any], numbers: tuple[str, str, str], advised: dict[str, Any], lab: InlineLab
+) -> None:
+    def read_refusal(directory: Path) -> set[str]:
+        with raises(ErrorCode.CONFLICTING_SETTINGS) as caught:
+            keep_best(directory, settings=refused)
+        return set(str(caught.value).split())
+
+    *own_numbers, common = numbers
+    for own, words in zip(own_numbers, run_both(read_refusal, lab), strict=True):
+        assert {own, common} <= words
+    ann, bob = run_both(partial(keep_best, settings=advised), lab)
+    assert ann == bob
+    assert len(set(ann)) == len(ann) - 1, "the model changes between checkpoints"
