@@ -22,6 +22,7 @@ from p2pnode.protocols.encoding.tensors import (
     FLOATS,
     blocks,
     is_sharded,
+    layers_of,
     parameters_of,
     raw_bytes,
     unused_prefixes,
@@ -34,22 +35,26 @@ SAMPLE_SIZE = 1024
 # An integer parameter of up to this many elements is a seed or a counter, not a quantized weight.
 # Keras keeps two integers for each dropout layer. Not tuned.
 SEED_SIZE_MAX = 8
+# Not int64 and bool, which hold indices and masks that must be equal.
+QUANTIZED_INTEGERS = frozenset({torch.uint8, torch.int8, torch.int16, torch.int32})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FrozenSummary:
-    """What the digest covers of one frozen parameter.
+    """What members compare of one frozen parameter.
 
     Attributes:
         source: The trained parameter that it is a copy of. Its values then don't count, because
             every member takes them from the swarm's initial weights.
-        signs: A hash of its shape and signs, or of its bytes if it is quantized.
+        signs: A hash of its shape and signs, or only of its shape if it is quantized.
         magnitude: The sum of its absolute values.
+        quantized: A hash of its bytes if it is quantized. The digest does not cover it.
     """
 
     source: str = ""
     signs: str = ""
     magnitude: float = 0.0
+    quantized: str = ""
 
 
 def frozen_digest(module: nn.Module) -> bytes:
@@ -57,7 +62,8 @@ def frozen_digest(module: nn.Module) -> bytes:
 
     The digest is the same in any float precision. Rounding changes no sign and hardly changes the
     sum of magnitudes, whereas any training flips some signs of a large model. So it covers names,
-    shapes, signs, and that sum to within 2%. For quantized parameters, it covers the bytes.
+    shapes, signs, and that sum to within 2%. Of quantized parameters, it covers only names and
+    shapes, because their bytes depend on the precision in which the checkpoint was loaded.
 
     Buffers are excluded, because computed ones such as positional encodings differ in the last bit
     between CPUs. So are the originals that PEFT keeps of retrained layers: they are unused, and a
@@ -70,10 +76,16 @@ def frozen_digest(module: nn.Module) -> bytes:
 def summarize_frozen(module: nn.Module) -> dict[str, FrozenSummary]:
     """Return the parts of `frozen_digest` by name. This is collective for a sharded model."""
     sources = find_copies(module)
-    return {
-        name: FrozenSummary(source=sources[name]) if name in sources else _summarize(whole(value))
-        for name, value in _frozen_parameters(module).items()
-    }
+    layers = layers_of(module)
+    summaries = {}
+    for name, value in _frozen_parameters(module).items():
+        if name in sources:
+            summaries[name] = FrozenSummary(source=sources[name])
+        elif shape := _quantized_shape(value, layers.get(name.removesuffix(".weight"))):
+            summaries[name] = _summarize_quantized(whole(value), shape)
+        else:
+            summaries[name] = _summarize(whole(value))
+    return summaries
 
 
 def digest_of_summaries(summaries: Mapping[str, FrozenSummary]) -> bytes:
@@ -176,6 +188,26 @@ def _frozen_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
 def _is_seed(value: Tensor) -> bool:
     is_integer = not (value.is_floating_point() or value.is_complex())
     return is_integer and value.numel() <= SEED_SIZE_MAX
+
+
+def _quantized_shape(value: Tensor, layer: nn.Module | None) -> tuple[int, ...] | None:
+    """Return None unless `value` is quantized. `layer` has it as its weight."""
+    # bitsandbytes packs four bits into any dtype, even floats. FSDP keeps only the layer's state.
+    for owner in (value, layer):
+        if shape := getattr(getattr(owner, "quant_state", None), "shape", None):
+            return tuple(shape)
+    is_float8 = value.is_floating_point() and value.element_size() == 1
+    return tuple(value.shape) if is_float8 or value.dtype in QUANTIZED_INTEGERS else None
+
+
+def _summarize_quantized(value: Tensor, shape: tuple[int, ...]) -> FrozenSummary:
+    hasher = sha256()
+    for block in blocks(value):
+        hasher.update(raw_bytes(block.contiguous().view(torch.uint8)))
+    return FrozenSummary(
+        signs=sha256(f"quantized {shape}".encode()).digest()[:DIGEST_BYTES].hex(),
+        quantized=hasher.digest()[:DIGEST_BYTES].hex(),
+    )
 
 
 def _summarize(value: Tensor) -> FrozenSummary:

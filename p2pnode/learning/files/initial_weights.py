@@ -11,9 +11,11 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import nn
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.learning.files.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.learning.files.initial_buffers import InitialBuffers
+from p2pnode.learning.files.initial_frozen import describe_frozen_mismatch
+from p2pnode.protocols.encoding.frozen import FrozenSummary
 from p2pnode.protocols.encoding.streamed import (
     Source,
     StreamedModel,
@@ -29,11 +31,15 @@ from p2pnode.storage.directory import ADAPTER_FILE, INITIAL_WEIGHTS_FILE, NEW_RU
 from p2pnode.storage.metadata import check_metadata, header_entries
 from p2pnode.storage.safetensors import read_header
 
+SAME_MODEL_HINT = "build the same model, with the same library versions and pretrained weights"
 
-def read_initial_weights(directory: Path, schema: Schema) -> StreamedModel | None:
+
+def read_initial_weights(
+    directory: Path, schema: Schema, frozen: Mapping[str, FrozenSummary]
+) -> StreamedModel | None:
     """Return the untrusted initial weights of the run in `directory`, if it has any yet.
 
-    They stay in the file until they are used.
+    They stay in the file until they are used. `frozen` has the parts of `schema.base`.
 
     Raises:
         ConfigError: They are invalid, or the run has another model or other metadata.
@@ -45,8 +51,7 @@ def read_initial_weights(directory: Path, schema: Schema) -> StreamedModel | Non
     file = CheckpointFile(path)
     if not file.fits(schema, "model"):
         raise ConfigError(
-            f"your model differs from the run's: {describe_mismatch(file, schema)}; build the same "
-            f"model, with the same library versions and pretrained weights, or {NEW_RUN_HINT}",
+            describe_mismatch(file, schema, frozen),
             code=ErrorCode.MODEL_MISMATCH,
             subject="model",
         )
@@ -58,8 +63,23 @@ def read_initial_weights(directory: Path, schema: Schema) -> StreamedModel | Non
     return weights
 
 
-def describe_mismatch(file: CheckpointFile, schema: Schema) -> str:
+def describe_mismatch(
+    file: CheckpointFile, schema: Schema, frozen: Mapping[str, FrozenSummary]
+) -> str:
     """Describe how the user's `schema` differs from an untrusted file of initial weights."""
+    difference = _describe_shared_mismatch(file, schema)
+    hints: list[str] = []
+    if not difference:
+        unknown = "the frozen parameters have other magnitudes, or the layers are in another order"
+        difference, hints = describe_frozen_mismatch(file.path, frozen) or (unknown, [])
+    return with_hints(
+        f"your model differs from the run's: {difference}",
+        *(hints or [SAME_MODEL_HINT]),
+        f"to train a different model, {NEW_RUN_HINT}",
+    )
+
+
+def _describe_shared_mismatch(file: CheckpointFile, schema: Schema) -> str:
     ours = {spec.name: f"{list(spec.shape)} {spec.dtype}" for spec in schema.tensors}
     stored = {name: file.source(name) for name in file.names if name.startswith("model.")}
     theirs = {
@@ -79,9 +99,7 @@ def describe_mismatch(file: CheckpointFile, schema: Schema) -> str:
             f"the shape or dtype differs in {list_names(unequal)} (the first is {ours[first]} in "
             f"yours, and {theirs[first]} there)"
         )
-    return "; ".join(differences) or (
-        "the frozen parameters have other values, or the layers are in another order"
-    )
+    return "; ".join(differences)
 
 
 def write_initial_weights(

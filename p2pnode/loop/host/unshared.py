@@ -174,12 +174,13 @@ class FrozenRecord:
 
     Attributes:
         sources: The result of `find_copies` for the model as it was passed to `join`.
+        summaries: The parts of `digest` by name.
     """
 
     _path: Path  # See `open`.
 
     def __init__(self, model: nn.Module) -> None:
-        self._current = self._summaries = summarize_frozen(model)
+        self._current = self.summaries = summarize_frozen(model)
         self._recorded: dict[str, FrozenSummary] = {}
         self.sources = {name: now.source for name, now in self._current.items() if now.source}
 
@@ -188,23 +189,23 @@ class FrozenRecord:
         self._path = directory / FROZEN_FILE
         recorded = self._read().items()
         self._recorded = {name: first for name, first in recorded if name in self._current}
-        self._summaries = self._current | self._recorded
+        self.summaries = self._current | self._recorded
 
     @property
     def digest(self) -> bytes:
         """The `frozen_digest` that the model had at its first start."""
-        return digest_of_summaries(self._summaries)
+        return digest_of_summaries(self.summaries)
 
     @property
     def copies(self) -> frozenset[str]:
         """The frozen parameters that were copies of trained ones at the first start."""
-        return frozenset(name for name, first in self._summaries.items() if first.source)
+        return frozenset(name for name, first in self.summaries.items() if first.source)
 
     def add(self, names: Collection[str]) -> None:
         """Record the frozen parameters among `names`, and those that began as copies."""
         recorded = {
             name: first
-            for name, first in self._summaries.items()
+            for name, first in self.summaries.items()
             if name in names or first.source or name in self._recorded
         }
         if recorded == self._recorded:

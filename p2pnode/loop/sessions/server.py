@@ -19,6 +19,7 @@ from p2pnode.ipc.messages import FitsRun, PrepareRun, Ready, Start
 from p2pnode.ipc.service import Connection
 from p2pnode.learning.costs import check_memory, estimate_memory
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
+from p2pnode.learning.files.initial_frozen import frozen_entries
 from p2pnode.learning.files.initial_weights import write_adapter_config, write_initial_weights
 from p2pnode.learning.privacy.loop_budget import LoopBudget
 from p2pnode.loop.exchange import Port
@@ -177,7 +178,8 @@ class LoopServer:
         weights = self._own_weights
         if request.checkpoint is not None:
             weights = CheckpointFile(request.checkpoint).model(schema)
-        write_initial_weights(request.directory, self._context.buffers, schema, weights)
+        entries = frozen_entries(self._context.frozen.summaries)
+        write_initial_weights(request.directory, self._context.buffers, schema, weights, entries)
 
     def _start(self, request: Start) -> Ready:
         context = self._context

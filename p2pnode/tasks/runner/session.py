@@ -30,6 +30,7 @@ from p2pnode.ipc.messages import (
 )
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.initial_buffers import SwarmBuffers
+from p2pnode.learning.files.initial_frozen import quantization_warnings
 from p2pnode.learning.privacy.budget import open_budget
 from p2pnode.learning.session import CheckpointContent, Session
 from p2pnode.learning.setup import base_rate, shared_ids
@@ -44,6 +45,7 @@ from p2pnode.protocols.api.jobs import (
 )
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.encoding import encoding_named, settled
+from p2pnode.protocols.encoding.frozen import summarize_frozen
 from p2pnode.storage.exports import ServedModel
 from p2pnode.storage.runs import data_directory_of
 from p2pnode.tasks.balanced import task_for_mode
@@ -134,8 +136,10 @@ class TaskSession(Session):
         self._is_private = budget is not None
         with suggesting_cpu(device):
             self.data = startup.load_data(settings.task, task, shard, device)
+            # Hash before the trial step, which changes a frozen teacher that follows the model.
+            frozen = summarize_frozen(task.model)
             schema = startup.find_schema(
-                self.data, settings, heartbeat, uses_gradients=uses_gradients
+                self.data, settings, heartbeat, frozen=frozen, uses_gradients=uses_gradients
             )
         entries: dict[str, str] = {}
         if not uses_gradients:
@@ -155,6 +159,7 @@ class TaskSession(Session):
                 task,
                 schema,
                 blobs.parent,
+                frozen=frozen,
                 is_private=self._is_private,
                 entries=entries,
             )
@@ -231,6 +236,7 @@ class TaskSession(Session):
         self._restore_training_state(resumed)
         if resumed.checkpoint is None:
             self.warnings += swarm_buffers.notices()
+        self.warnings += quantization_warnings(blobs.parent, frozen)
 
     def _answer_other(self, request: Request[Any]) -> Any:
         match request:

@@ -17,6 +17,7 @@ from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.blob_files import OfferedModel, StoredModel, load_blob
 from p2pnode.learning.files.checkpoint_file import CheckpointFile, open_checkpoint
 from p2pnode.learning.files.initial_buffers import InitialBuffers, SwarmBuffers, copied_weights
+from p2pnode.learning.files.initial_frozen import frozen_entries
 from p2pnode.learning.files.initial_weights import (
     open_if_equal,
     read_initial_weights,
@@ -26,7 +27,7 @@ from p2pnode.learning.files.initial_weights import (
 from p2pnode.learning.files.model_files import load_state
 from p2pnode.learning.sharing import shared_buffer_names
 from p2pnode.protocols.encoding.base import Encoding
-from p2pnode.protocols.encoding.frozen import find_copies, frozen_digest
+from p2pnode.protocols.encoding.frozen import FrozenSummary, digest_of_summaries, find_copies
 from p2pnode.protocols.encoding.streamed import StreamedModel, converted
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.protocols.wire.merkle import Tree
@@ -79,15 +80,19 @@ def load_data(name: str, task: Task, shard: Shard, device: torch.device) -> Unre
 
 
 def find_schema(
-    data: UnrestrictedData, settings: TrainerSettings, heartbeat: Heartbeat, *, uses_gradients: bool
+    data: UnrestrictedData,
+    settings: TrainerSettings,
+    heartbeat: Heartbeat,
+    *,
+    frozen: Mapping[str, FrozenSummary],
+    uses_gradients: bool,
 ) -> Schema:
     """Return the tensors that peers receive. A trial step shows which buffers are trained."""
-    # Hash before the trial: a frozen teacher that follows the model changes with the first step.
-    frozen = frozen_digest(data.task.model)
+    base = digest_of_summaries(frozen)
     if not uses_gradients:
-        return shared_schema(data.task, (), frozen)
+        return shared_schema(data.task, (), base)
     trial = try_task(settings.task, data.task, data.shard, data.train, data.test, heartbeat)
-    return shared_schema(data.task, trial.learned, frozen)
+    return shared_schema(data.task, trial.learned, base)
 
 
 def shared_weights(model: nn.Module, schema: Schema) -> Model:
@@ -99,7 +104,13 @@ def shared_weights(model: nn.Module, schema: Schema) -> Model:
 
 
 def adopt_initial_weights(
-    task: Task, schema: Schema, directory: Path, *, is_private: bool, entries: Mapping[str, str]
+    task: Task,
+    schema: Schema,
+    directory: Path,
+    *,
+    frozen: Mapping[str, FrozenSummary],
+    is_private: bool,
+    entries: Mapping[str, str],
 ) -> tuple[Model | None, SwarmBuffers]:
     """Load the run's initial weights, or else store the task's own, with `entries` in the header.
 
@@ -107,7 +118,7 @@ def adopt_initial_weights(
         The weights from the file, if there was one, and the run's buffers. Both are loaded.
     """
     model = task.model
-    weights = read_initial_weights(directory, schema)
+    weights = read_initial_weights(directory, schema, frozen)
     if weights is not None:
         load_state(model, weights)
         load_state(model, copied_weights(find_copies(model), weights))
@@ -115,6 +126,7 @@ def adopt_initial_weights(
     buffers = InitialBuffers(model, names, is_private)
     with suppress(DiskError):  # A node keeps learning with a full disk.
         initial = weights or shared_weights(model, schema)
+        entries = {**entries, **frozen_entries(frozen)}
         write_initial_weights(directory, buffers, schema, initial, entries)
     write_adapter_config(directory, model)
     swarm_buffers = buffers.compare(directory, schema)

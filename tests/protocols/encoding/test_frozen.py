@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -63,16 +64,33 @@ def test_merging_an_adapter_does_not_count_as_a_base_change() -> None:
     ("size", "dtype", "is_compared"),
     [
         (2, torch.int32, False),
-        (64, torch.int32, True),
-        (64, torch.uint8, True),
+        (64, torch.int32, False),
+        (64, torch.uint8, False),
+        (64, torch.float8_e4m3fn, False),
+        (64, torch.int64, True),
         (2, torch.float32, True),
     ],
-    ids=["dropout seed", "packed base", "quantized base", "small float"],
+    ids=["dropout seed", "packed base", "quantized base", "float8", "indices", "small float"],
 )
-def test_digest_ignores_only_seeds(size: int, dtype: torch.dtype, is_compared: bool) -> None:
+def test_digest_ignores_only_seeds_and_quantized_bytes(
+    size: int, dtype: torch.dtype, is_compared: bool
+) -> None:
     def digest(value: int) -> bytes:
         model = nn.Linear(4, 1)
         model.state = nn.Parameter(torch.full((size,), value, dtype=dtype), requires_grad=False)
         return frozen_digest(model)
 
     assert (digest(3) != digest(100)) == is_compared
+
+
+@pytest.mark.parametrize("is_in_layer", [False, True])
+def test_four_bit_weights_count_by_their_shape_in_any_storage(is_in_layer: bool) -> None:
+    def digest(storage: torch.dtype, shape: tuple[int, int]) -> bytes:
+        layer = nn.Module()
+        packed = torch.randint(256, (64,), dtype=torch.uint8).view(storage)
+        layer.weight = nn.Parameter(packed, requires_grad=False)
+        vars(layer if is_in_layer else layer.weight)["quant_state"] = SimpleNamespace(shape=shape)
+        return frozen_digest(nn.Sequential(layer))
+
+    assert digest(torch.uint8, (8, 16)) == digest(torch.bfloat16, (8, 16))
+    assert digest(torch.uint8, (8, 16)) != digest(torch.uint8, (16, 8))
