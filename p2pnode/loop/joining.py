@@ -82,7 +82,9 @@ def is_own_invitation(invitation: str, directory: Path) -> bool:
     return False
 
 
-def report_start(status: NodeStatus, *, is_resumed: bool, steps: int, trains: bool) -> None:
+def report_start(
+    status: NodeStatus, *, is_resumed: bool, steps: int, trains: bool, skips: bool
+) -> None:
     """Report which run the loop is in, and whether it has peers.
 
     Args:
@@ -90,15 +92,17 @@ def report_start(status: NodeStatus, *, is_resumed: bool, steps: int, trains: bo
         is_resumed: Whether the member has been in this run before.
         steps: Its steps in this run so far.
         trains: False if the member only evaluates, has no model, or can't go on alone.
+        skips: True if the script starts wherever the run is, and so never starts over.
     """
     run = f"the run '{status.run}' of the swarm '{status.swarm}' as {status.name}"
+    verb = "joined" if status.peers else "started"
+    message = f"{'resumed' if is_resumed else verb} {run}"
     if is_resumed or steps:
-        message = f"resumed {run} at step {steps:,}"
-    else:
-        message = f"{'joined' if status.peers else 'started'} {run}"
+        message += f" at step {steps:,}"
     if not status.peers:
         message += f"; {'training alone' if trains else 'alone'} until a peer is connected"
-    hints = ["to start over instead, pass another name as run=, at all sites"] if steps else []
+    hint = "to start over instead, pass another name as run=, at all sites"
+    hints = [hint] if is_resumed and skips else []
     notify(with_hints(printable(message), *hints))
 
 

@@ -234,7 +234,8 @@ def _catch_up(member: Member, node: NodeProcess) -> int:
             status = node.call(ReadStatus())
             is_resumed = member.started.is_resumed
             trains = arguments.trains and pace.has_quorum and not pace.has_missed_end
-            report_start(status, is_resumed=is_resumed, steps=steps, trains=trains)
+            skips = arguments.resume_step == "run"
+            report_start(status, is_resumed=is_resumed, steps=steps, trains=trains, skips=skips)
     if arguments.resume_step != "run" and steps < pace.first_step and not pace.has_missed_end:
         if steps:
             notify(returning.describe_catching_up(steps, pace.first_step))

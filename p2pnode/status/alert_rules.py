@@ -233,6 +233,15 @@ def _absence_alerts(status: NodeStatus) -> Iterator[Alert]:
         remedy = "restart the member, which then takes part in the rest of the run"
     refused = {member.id for member in status.refused_members}  # They have their own alert.
     for member in (each for each in status.absent_members if each.id not in refused):
+        if member.may_be_replaced:
+            yield _alert(
+                AlertCode.MEMBER_ABSENT,
+                Severity.INFO,
+                f"going on without {member.name}, which seems to have moved to a new machine",
+                remedy=f"if it has not, {remedy}",
+                subject=member.id,
+            )
+            continue
         yield _alert(
             AlertCode.MEMBER_ABSENT,
             Severity.WARNING,

@@ -101,7 +101,7 @@ def _wait_of(member: MemberProgress) -> Wait:
 
 def _find_cause(member: MemberProgress, progress: SwarmProgress, now: float) -> HoldupCause:
     wait = _wait_of(member)
-    if wait.may_be_replaced and member.id not in progress.refused:
+    if member.may_be_replaced and member.id not in progress.refused:
         return HoldupCause.REPLACED
     if wait.silent_since is not None or progress.absent_at.get(member.id, math.inf) <= now:
         return HoldupCause.REFUSED if member.id in progress.refused else HoldupCause.SILENT

@@ -230,6 +230,7 @@ class AbsentMember:
     id: str  # Its peer id.
     name: str  # The name that it has chosen, or the end of its id.
     dated_model: int | None = None  # The number of the last dated model from before it left.
+    may_be_replaced: bool = False  # True if a new member seems to have its checkpoint.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

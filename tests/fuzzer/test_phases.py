@@ -9,7 +9,7 @@ from tests.fuzzer.phases import find_unreached
 from tests.support.processes import ROOT
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_random_runs_reach_every_transition_and_every_reason() -> None:
     assert not find_unreached(range(1, 41))
 

@@ -208,8 +208,11 @@ def _with_ledger(status: NodeStatus, parts: Components, core: CoreStatus, now: f
 def _absent_members(parts: Components, core: CoreStatus) -> tuple[AbsentMember, ...]:
     saved = parts.jobs.dated_models.before_departure
     numbers = {peer_text(peer): number for peer, number in saved.items()}
+    replaced = {member.id for member in members_of(core) if member.may_be_replaced}
     return tuple(
-        AbsentMember(id=peer, name=name, dated_model=numbers.get(peer))
+        AbsentMember(
+            id=peer, name=name, dated_model=numbers.get(peer), may_be_replaced=peer in replaced
+        )
         for peer, name in _name_absent(parts, core).items()
     )
 

@@ -293,11 +293,13 @@ class Attendance:
         ]
 
     def may_be_replaced(self, member: Member) -> bool:
-        """Return True if a member is offline, and a successor seems to have taken its place."""
-        offline = {peer for peer, each in self.members.items() if each.is_offline}
-        return member.is_offline and any(
+        """Return True if a member is away, and a successor seems to have taken its place."""
+        if not self._successions:
+            return False
+        away = {peer for peer, each in self.members.items() if each.is_offline or each.is_gone}
+        return member.record.author in away and any(
             member.record.author in each.members
-            and len(each.members - offline - self.banned.keys()) >= each.sites
+            and len(each.members - away - self.banned.keys()) >= each.sites
             for each in self._successions
         )
 

@@ -626,6 +626,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             missed_steps=record.missed_steps,
             has_left=record.has_left,
             is_absent=is_given_up and self._attendance.has_quorum,
+            may_be_replaced=member is not None and self._attendance.may_be_replaced(member),
             has_same_ledger=record.is_frozen and record.ledger == self._own.ledger,
             is_stepping=record.is_stepping,
             makes_calls=record.makes_calls,
@@ -643,7 +644,6 @@ class ProgressMode(RecordStore[ProgressRecord]):
             first_step=record.first_step(self._pacing.position),
             restarts=member.restarts,
             is_released=member.is_released,
-            may_be_replaced=self._attendance.may_be_replaced(member),
             is_in_transit=self._pacing.awaits_update_of(member)
             or (record.is_stepping and record.awaits_updates),
         )

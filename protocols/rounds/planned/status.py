@@ -23,7 +23,6 @@ class Wait:
         restarts: Since it last published an update.
         is_released: True if a person has released it here, but other members still wait for it.
         is_in_transit: True if an update is still on its way from it, or to it.
-        may_be_replaced: True if a new member seems to have come with its checkpoint.
     """
 
     until: float
@@ -34,7 +33,6 @@ class Wait:
     restarts: int
     is_released: bool = False
     is_in_transit: bool = False
-    may_be_replaced: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,6 +51,7 @@ class MemberProgress:
         missed_steps: Those that it has skipped or discarded, because the run was past them.
         has_left: True if its node has stopped.
         is_absent: True if this member has given up waiting for it.
+        may_be_replaced: True if a new member seems to have come with its checkpoint.
         has_same_ledger: True if it has ended with the same updates as this member.
         is_stepping: True if it has a plan, and has not finished.
         makes_calls: False if it takes no part in `mean`: it trains a task, or has missed the end.
@@ -71,6 +70,7 @@ class MemberProgress:
     missed_steps: int = 0
     has_left: bool = False
     is_absent: bool = False
+    may_be_replaced: bool = False
     has_same_ledger: bool = False
     is_stepping: bool = False
     makes_calls: bool = True

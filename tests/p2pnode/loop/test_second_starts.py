@@ -352,7 +352,9 @@ def test_a_continued_run_starts_over_from_the_finished_model(ann: Site) -> None:
 # Another machine
 
 
-def test_a_successor_follows_the_run_from_its_checkpoint(ann: Site, bob: Site, kill: Kill) -> None:
+def test_a_successor_follows_the_run_from_its_checkpoint(
+    ann: Site, bob: Site, kill: Kill, capsys: Captured
+) -> None:
     begin(ann, bob)
     kill(bob)
     shutil.rmtree(bob.directory)
@@ -362,6 +364,7 @@ def test_a_successor_follows_the_run_from_its_checkpoint(ann: Site, bob: Site, k
     ending = in_thread(partial(end_well, ann, bob))
     run_hinted("proceed", wait_for_cause(ann, HoldupCause.REPLACED), ann.directory)
     ending.result(COME_S)
+    assert "may forget" not in capsys.readouterr().err
 
 
 def test_a_machine_and_its_successor_are_one_member_of_the_quorum(
