@@ -106,8 +106,10 @@ class Pacing:
     def _follow_position(self, *, is_publishing: bool) -> None:
         own = self.own
         others = (each.record for each in self._expected if each.record.is_stepping)
-        # A member that is catching up publishes nothing from before the position.
-        level = [each for each in others if each.published_steps >= each.step_at(self.position)]
+        # A member that is catching up publishes nothing from before the position. But once it is
+        # so near that the others step again, the position must wait, or it would stay out of reach.
+        near = self.position - 2 * LEAD_MAX
+        level = [each for each in others if each.published_steps >= each.step_at(near)]
         if own.is_stepping or is_publishing or not level:
             level.append(own)
         rear = min(record.published_steps / max(1, record.plan) for record in level)

@@ -264,3 +264,14 @@ def test_the_smaller_side_does_not_end_alone_after_all_have_finished() -> None:
     swarm.meet(2, 0, 1)
     run_to_end(swarm)
     assert count_sums(swarm) == 1
+
+
+def test_the_position_does_not_run_away_from_a_slow_member_that_catches_up() -> None:
+    ann, bob = loops = [Loop(plan=600, step_s=1 / 32), Loop(plan=600, step_s=1 / 4)]
+    swarm = planned_swarm(loops, min_members=1, patience_s=3, cycle_s=0.0)
+    bob.run_to_step(30)
+    swarm.stop(1)
+    ann.run_to_step(100)
+    bob.resume(steps=30)
+    bob.run_to_step(200)
+    assert bob.view[1].missed_steps < 100
