@@ -18,7 +18,7 @@ def toml_value(value: Any) -> str:
     if isinstance(value, Private):
         value = asdict(value)
     if isinstance(value, dict):
-        items = ", ".join(f"{key} = {number}" for key, number in value.items())
+        items = ", ".join(f"{key} = {toml_value(item)}" for key, item in value.items())
         return f"{{{items}}}"
     if isinstance(value, float):
         return str(value)  # JSON has no `inf`.

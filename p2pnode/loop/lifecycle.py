@@ -297,16 +297,21 @@ class Lifecycle:
         has_partners = self.outcome.reason in (OutcomeReason.SHARED, OutcomeReason.LOADED)
         if has_partners and self._epochs.may_have_local_copies:
             notify(COPIES_WERE_LOCAL)
-        planned = self.member.planned
-        if self.outcome.is_final and planned is not None and planned.has_unequal_means:
+        if self.outcome.is_final and (doubt := self._find_doubt_about_best()):
             export = command("export final.safetensors", arguments.directory)
-            line = (
-                "warning: some means lacked a member, so a checkpoint chosen as best may be wrong"
-            )
+            line = f"warning: {doubt}, so a checkpoint chosen as best may be wrong"
             notify(with_hints(line, f"to get the final model instead, run {export}"))
         if self.outcome.epsilon is not None:
             notify(f"this member has spent epsilon {self.outcome.epsilon:.3g}, over all its runs")
         notify(printable(str(self.outcome)))
+
+    def _find_doubt_about_best(self) -> str:
+        member = self.member
+        if member.planned is None or member.node is None:
+            return ""
+        if member.node.pace.has_missed_end:
+            return "this script has missed the end"
+        return "some means lacked a member" if member.planned.has_unequal_means else ""
 
 
 def vacate(arguments: Arguments, next_model: nn.Module) -> Interruption | None:

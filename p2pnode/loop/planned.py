@@ -143,7 +143,7 @@ class PlannedRun:
                 with_hints(
                     f"{subject} only {fewer} of {more} members, so it is not comparable: a score "
                     "can rise while the model forgets a site",
-                    "to wait for all members instead, set min_members to the number of sites",
+                    "all wait instead if min_members is the number of sites, and nobody proceeds",
                 )
             )
         self.has_unequal_means = True

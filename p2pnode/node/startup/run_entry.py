@@ -378,8 +378,9 @@ class RunEntry:
         proceed = command("proceed", self._config.data_dir)
         return [
             f"waiting for the interrupted run's {others}; it starts over if all come at step 0",
-            f"to resume it instead, run {proceed}",
+            "start the scripts at the other sites",
             *([] if core.visitors else [f"the run may have ended: {GET_FINAL_MODEL}"]),
+            f"to continue from its old weights instead, run {proceed}",
         ]
 
     def _describe_wait_for_partner(self, core: CoreStatus) -> str:

@@ -145,6 +145,7 @@ def test_a_member_that_missed_the_end_gets_the_model_from_one_that_serves_it(
     joining.result(COME_S)
     assert late.swarm.steps == PLAN
     assert late.swarm.close().digest == digest
+    assert "chosen as best may be wrong" in capsys.readouterr().err
     ask(ann.directory, {"do": "stop"})
     serving.result(COME_S)
     assert ann.swarm.close().digest == digest
