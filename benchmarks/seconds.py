@@ -235,7 +235,7 @@ def measure(seed: int, *, steps: int = STEPS, round_trip_ms: int = ROUND_TRIP_MS
     }
 
 
-MEASUREMENTS = [Measurement(name="seconds/pair", run=measure, minutes=5.5, is_timed=True)]
+MEASUREMENTS = [Measurement(name="seconds/pair", run=measure, minutes=4, is_timed=True)]
 
 
 def table(results: Mapping[str, Runs]) -> str:

@@ -73,7 +73,7 @@ def measure(data: str, seed: int) -> Record:
 
 MEASUREMENTS = [
     Measurement(
-        name=f"rivals/{data}", run=partial(measure, data), seeds=[1, 2], minutes=12, is_timed=True
+        name=f"rivals/{data}", run=partial(measure, data), seeds=[1, 2], minutes=11, is_timed=True
     )
     for data in SETTINGS
 ]

@@ -102,7 +102,7 @@ def run(case: str, seed: int, directory: Path) -> dict[str, Any]:
 
 
 MEASUREMENTS = [
-    Measurement(name=f"hospitals/{name}", run=partial(in_directory, run, name), minutes=0.7)
+    Measurement(name=f"hospitals/{name}", run=partial(in_directory, run, name), minutes=1.5)
     for name in ("together", "pooled")
 ]
 

@@ -71,7 +71,7 @@ class Workload:
     change: Callable[[Pairs], Pairs] | None = None
     fedavg_rounds: int | Literal["same bytes"] = 0
     seeds: Sequence[int] = (1, 2, 3)
-    minutes: float = 0.5
+    minutes: float = 0.7
 
     @property
     def needs_processes(self) -> bool:

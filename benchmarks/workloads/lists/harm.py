@@ -155,7 +155,7 @@ HONEST = {
         title="disjoint classes, eight sites",
         recipe=replace(MOMENTUM, schedule=recipe.stepwise, epochs=2),
         sites=_digits(Split.DISJOINT, FOUR * 2),
-        minutes=1,
+        minutes=1.5,
     ),
     "warmup": _workload(
         title="text, sizes 1:30, a warm-up of 100 steps",

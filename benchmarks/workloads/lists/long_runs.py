@@ -31,7 +31,7 @@ _workload = partial(
     slowness=[1.0],
     links=Links(parameters=RESNET18_PARAMETERS),
     fedavg_rounds="same bytes",
-    minutes=1,
+    minutes=1.5,
 )
 
 WORKLOADS = {

@@ -47,6 +47,6 @@ WORKLOADS = {
             model=models.small_cnn, optimizer=partial(SGD, lr=0.01, momentum=0.9, fused=True)
         ),
         sites=partial(sites.by_class, members=10),
-        minutes=2,
+        minutes=3,
     ),
 }
