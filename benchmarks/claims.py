@@ -42,8 +42,7 @@ def measure(paper: str, seed: int) -> Record:
 
 
 MEASUREMENTS = [
-    Measurement(name=f"claims/{paper}", run=partial(measure, paper), minutes=4)
-    for paper in PAPERS
+    Measurement(name=f"claims/{paper}", run=partial(measure, paper), minutes=4) for paper in PAPERS
 ]
 
 

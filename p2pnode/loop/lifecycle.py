@@ -298,7 +298,8 @@ class Lifecycle:
         if has_partners and self._epochs.may_have_local_copies:
             notify(COPIES_WERE_LOCAL)
         if self.outcome.is_final and (doubt := self._find_doubt_about_best()):
-            export = command("export final.safetensors", arguments.directory)
+            run = self.member.started.run.directory.name
+            export = command(f"export final.safetensors --run {run}", arguments.directory)
             line = f"warning: {doubt}, so a checkpoint chosen as best may be wrong"
             notify(with_hints(line, f"to get the final model instead, run {export}"))
         if self.outcome.epsilon is not None:
