@@ -85,7 +85,7 @@ def test_statistics_are_frozen_halfway_survive_a_restart_and_reach_a_late_member
 ) -> None:
     first, second = pair
     plan = 5 * PLAN
-    meet(pair, plan)
+    meet(pair, plan, run="study")
     capsys.readouterr()
 
     def train_and_suspend(clinic: Clinic) -> Tensor:
@@ -103,10 +103,10 @@ def test_statistics_are_frozen_halfway_survive_a_restart_and_reach_a_late_member
 
     frozen, other = at_once(*(partial(train_and_suspend, each) for each in pair))
     assert torch.equal(frozen, other)
-    meet(pair, plan, resume_step="run")
+    meet(pair, plan, run="study", resume_step="run")
     assert not first.is_measuring
     late = Clinic(tmp_path / "cat", first)
-    late.join(plan, resume_step="run")
+    late.join(plan, run="study", resume_step="run")
     at_once(*(partial(each.finish, plan) for each in (first, second, late)))
 
     one_outcome(first, second, late)
