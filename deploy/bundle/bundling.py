@@ -101,6 +101,7 @@ PATCHES = {
     "_descriptor_pool.Default()": f'__import__("{BUNDLE_PACKAGE}", fromlist=["POOL"]).POOL',
     # The operating system resolves host names, so this resolver is never used.
     "self.dns_resolver = DNSResolver()": "",
+    "from .dns import DNSADDR_TXT_PREFIX, DNSResolver": "DNSResolver = object",
     "@trio_typing.takes_callable_and_args": "",
     # A bundled package has no distribution metadata to read its version from.
     "version('libp2p')": "libp2p.__version__",

@@ -11,7 +11,6 @@ import sys
 from types import ModuleType
 
 UNUSED_MODULES = (
-    "dns.asyncresolver",  # Only the public network needs it.
     "libp2p.discovery.bootstrap.bootstrap",
     "libp2p.discovery.mdns.mdns",
     "libp2p.discovery.upnp.upnp",
