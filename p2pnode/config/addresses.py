@@ -2,8 +2,9 @@
 
 import re
 
+from p2pnode.protocols.wire.messages import CIRCUIT
+
 ADDRESS_KEYS = ("listen", "announce", "join", "via")  # The settings that take multiaddrs.
-CIRCUIT = "/p2p-circuit"  # An address that contains this leads through a relay.
 # A relayed address that names no relay. The peer's current relays are in the public DHT.
 PUBLIC_NETWORK = CIRCUIT
 

@@ -38,12 +38,12 @@ from datetime import UTC, datetime
 
 import base58
 
-from p2pnode.config.addresses import CIRCUIT, names_peer, split_addresses, split_list
+from p2pnode.config.addresses import names_peer, split_addresses, split_list
 from p2pnode.config.swarm_mode import MODE_BYTES, MODELS_MODE, decode_mode, encode_mode
 from p2pnode.errors import INVITATION_START, ConfigError, ErrorCode
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, PeerId, peer_text
 from p2pnode.protocols.wire.members import SKEW_S_MAX, SWARM_ID_BYTES, Invite, invitation_key
-from p2pnode.protocols.wire.messages import Contact
+from p2pnode.protocols.wire.messages import CIRCUIT, Contact
 
 PREFIX = "p2pnode1"
 VERSION = 1

@@ -122,6 +122,14 @@ class CallMean(Request[MeanReturned]):
 
 
 @dataclass(frozen=True, slots=True)
+class StateDigest(Request[MeanReturned]):
+    """Like `CallMean`, to compare a digest; see `DigestStated`."""
+
+    layout: str
+    digest: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
 class FinishUpdates(Request[None]):
     """Publish the last updates; see `Finish`. `LedgerStatus.departure` shows the progress."""
 
@@ -203,6 +211,7 @@ CALLS: tuple[type[Request[Any]], ...] = (
     Publish,
     CheckSetup,
     CallMean,
+    StateDigest,
     FinishUpdates,
     SaveCheckpoint,
     SaveProgress,

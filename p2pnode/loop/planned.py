@@ -10,9 +10,11 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from hashlib import sha256
 
 from p2pnode.errors import with_hints
-from p2pnode.ipc.calls import ApplyArrived, CallMean, ReportSteps
+from p2pnode.ipc.calls import ApplyArrived, CallMean, ReportSteps, StateDigest
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.outcome import Outcome, OutcomeReason
@@ -20,7 +22,7 @@ from p2pnode.loop.returning import describe_catching_up
 from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.effects import MeanReturned
-from p2pnode.protocols.rounds.planned.progress import MEAN_VALUES_MAX
+from p2pnode.protocols.rounds.planned.progress import CALL_DIGEST_BYTES, MEAN_VALUES_MAX
 from p2pnode.protocols.wire.quoting import list_names
 
 # The node learns the loop's step count after this time, or after that many steps.
@@ -148,29 +150,43 @@ class PlannedRun:
             )
         self.has_unequal_means = True
 
-    def agree_on_model(self, copy_model: Callable[[], bytes]) -> bool:
-        """Wait for the other members, until all have copied the same shared model.
+    def agree_on_model(self, load_model: Callable[[bool], bytes]) -> None:
+        """Wait for the other members, until all have loaded the same shared model.
+
+        Each loads the model before it states its digest, because the first to get the result may
+        publish at once. Digests differ only if something else than the callers' updates is in
+        transit, such as running statistics or a daemon's update.
 
         Args:
-            copy_model: Copies the shared model on rank 0, and returns the digest of its sum.
-
-        Returns:
-            True if no other member has come.
+            load_model: Takes whether other members have come. It loads the shared model, and
+                returns what identifies that model on rank 0.
         """
+        with_node = self._waiting.with_node
+        for attempt in range(COMPARISONS_MAX):
+            arrival: MeanReturned = with_node(self._arrive, MeanReturned)
+            model = load_model(arrival.callers > 1)
+            if arrival.is_open:
+                is_same = with_node(
+                    partial(self._compare_model, model=model, attempt=attempt), bool
+                )
+            else:  # The members have made this call earlier.
+                is_same = arrival.is_unanimous
+            if is_same:
+                return
 
-        def compare(node: NodeProcess) -> bool:
-            is_alone = self._call(node, CallMean("arrived", 0.0, ())).callers <= 1
-            for attempt in range(COMPARISONS_MAX):
-                apply_arrived(node, self._waiting)
-                digest = tuple(map(float, copy_model()))
-                if is_alone or self._call(node, CallMean("model", 0.0, digest)).is_unanimous:
-                    return is_alone
-                self._pause(FIRST_PAUSE_S * 2**attempt)
-                self._waiting.for_members(lambda: not node.pace.awaits_updates)
+    def _arrive(self, node: NodeProcess) -> MeanReturned:
+        arrival = self._ask(node, StateDigest("model"))
+        apply_arrived(node, self._waiting)
+        return arrival
+
+    def _compare_model(self, node: NodeProcess, *, model: bytes, attempt: int) -> bool:
+        if self._call(node, StateDigest("model", _digest(model))).is_unanimous:
+            return True
+        if attempt + 1 < COMPARISONS_MAX:
+            self._pause(FIRST_PAUSE_S * 2**attempt)
+        else:
             self._warn_once("updates are still in transit, so members evaluate different models")
-            return False
-
-        return self._waiting.with_node(compare, bool)
+        return False
 
     def compare(self, layout: str, values: Sequence[float]) -> Comparison:
         """Compare values with the members that make this call too.
@@ -193,8 +209,7 @@ class PlannedRun:
         def compare(node: NodeProcess) -> None:
             if not outcome.is_final or outcome.reason is not OutcomeReason.LOADED:
                 return
-            call = CallMean("loaded", 0.0, tuple(map(float, outcome.digest.encode())))
-            result = self._call(node, call)
+            result = self._call(node, StateDigest("loaded", _digest(outcome.digest.encode())))
             if not result.callers:
                 self._warn_once(
                     "this member has missed the end, so the weights that its script has loaded may "
@@ -208,7 +223,7 @@ class PlannedRun:
 
         self._waiting.with_node(compare, None)
 
-    def _call(self, node: NodeProcess, call: CallMean) -> MeanReturned:
+    def _call(self, node: NodeProcess, call: CallMean | StateDigest) -> MeanReturned:
         """Like `_ask`, and warn of members that did not contribute."""
         result = self._ask(node, call)
         if result.unmatched:
@@ -225,8 +240,9 @@ class PlannedRun:
             )
         return result
 
-    def _ask(self, node: NodeProcess, call: CallMean) -> MeanReturned:
-        self._report(node)
+    def _ask(self, node: NodeProcess, call: CallMean | StateDigest) -> MeanReturned:
+        if self._loop.steps != self._reported_steps:  # A report would end an open call.
+            self._report(node)
         answer = node.submit(call)
         self._waiting.for_members(answer.done)
         if not node.is_running or answer.exception() is not None:  # The node has reported that.
@@ -239,9 +255,10 @@ class PlannedRun:
             notify(f"warning: {warning}")
 
 
+def _digest(data: bytes) -> bytes:
+    return sha256(data).digest()[:CALL_DIGEST_BYTES]
+
+
 def apply_arrived(node: NodeProcess, waiting: Waiting) -> None:
     """Wait until the shared model has every update that the node has received."""
-    progress = node.read_progress()
-    ledger = progress.ledger if progress else None
-    if ledger is not None and (ledger.pending or ledger.applying):
-        waiting.until(node.submit(ApplyArrived()).done)
+    waiting.until(node.submit(ApplyArrived()).done)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 
@@ -13,7 +14,6 @@ from p2pnode.learning.files.stash import stash
 from p2pnode.loop.change_watch import compute_checksums
 from p2pnode.loop.member import Member, State
 from p2pnode.loop.planned import apply_arrived
-from p2pnode.loop.sessions.context import SharedCopy
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import StreamedModel, copy_into, sources_of
 
@@ -74,9 +74,9 @@ class WeightSwap:
         with self._member.model_lock:
             hold = self._hold
             self._hold = None
-            if hold is None or self._open_blocks:
+            if self._open_blocks:
                 return
-            if self._checksums() != hold.checksums:
+            if hold is not None and self._checksums() != hold.checksums:
                 self._backup = {}
             self._restore()
 
@@ -136,34 +136,65 @@ class WeightSwap:
             collective: Whether all ranks make this call, which lets them use a faster broadcast.
             wait: See `Swarm.shared`.
         """
+        member = self._member
         loop = self._loop
         self.is_used = True
-        if not self._member.has_local_weights:
+        if not member.has_local_weights:
             self._backup = self._back_up()
             return
-        self._member.loads.check()
-        if loop.ranks is None or collective or wait:
-            self._member.meet("shared")
-            agreed = self._update_shared(wait=wait)
-            if collective or self._member.planned is not None:
-                self._member.save_progress()
-            self._member.check_node()
-            if collective:  # Or the backlog counts twice, if the script keeps the shared weights.
-                exchange = self._member.waiting.exchange
-                loop.exchange(exchange.backlog() if exchange else None)
-            self._backup = self._back_up()
-            with self._reading_shared() as shared:
-                weights = agreed.weights if agreed else shared
-                is_loaded = loop.parameters.load(weights, permanently=False)
-            if is_loaded:
-                loop.load_statistics(agreed.statistics if agreed else None)
-        else:
-            self._member.check_node()
+        member.loads.check()
+        if loop.ranks is not None and not (collective or wait):
+            member.check_node()
             self._backup = self._back_up()
             shared = loop.ranks.rendezvous.shared_weights()
             if shared is not None and loop.parameters.load_on_this_rank(shared):
                 loop.statistics.load(loop.statistics.pooled)
-        self._member.loads.accept()
+            member.loads.accept()
+            return
+
+        member.meet("shared")
+        try:
+            self._update_and_load(collective=collective, wait=wait)
+            if collective or member.planned is not None:
+                member.save_progress()
+            member.check_node()
+        except BaseException:
+            self._restore()
+            raise
+
+    def _update_and_load(self, *, collective: bool, wait: bool) -> None:
+        member = self._member
+        planned = member.require_plan("shared") if wait else None
+        if planned is not None and member.state is State.TRAINING:
+            planned.agree_on_model(partial(self._load, collective=collective))
+            if member.trainer is not None:
+                member.session.learner.rounds.end_epoch()
+            return
+        # A distributed job applies updates only where all ranks wait.
+        if member.node is not None and self._loop.ranks is None and not member.loads.has_loaded:
+            apply_arrived(member.node, member.waiting)
+        self._load(has_company=False, collective=collective)
+
+    def _load(self, has_company: bool, *, collective: bool) -> bytes:
+        """Replace the local weights by the shared ones. Return what identifies those, on rank 0.
+
+        A member that is alone keeps its own weights. With `has_company`, it loads what the others
+        have of them.
+        """
+        member = self._member
+        loop = self._loop
+        self._restore()  # An earlier attempt.
+        if member.is_closed:  # A signal handler has suspended the run during a wait.
+            return b""
+        with self._reading_shared(has_company=has_company) as shared:
+            if collective:  # Or the backlog counts twice, if the script keeps the shared weights.
+                exchange = member.waiting.exchange
+                loop.exchange(exchange.backlog() if exchange else None)
+            self._backup = self._back_up()
+            if loop.parameters.load(shared, permanently=False):
+                loop.load_statistics()
+            member.loads.accept()
+            return b"" if shared is None else member.session.describe_sum()
 
     def _restore(self) -> None:
         """Undo `_swap_in`, unless the swarm was closed in the meantime."""
@@ -196,33 +227,15 @@ class WeightSwap:
             return None if shared is None else stash(shared, self._member.arguments.directory)
 
     @contextmanager
-    def _reading_shared(self) -> Iterator[tensors.Model | None]:
+    def _reading_shared(self, *, has_company: bool = False) -> Iterator[tensors.Model | None]:
         """Yield the shared weights, if there are any. They are valid only in this context."""
         member = self._member
         if member.node is None or not member.node.is_running:
             yield None
             return
-        with member.session.reading():
-            yield member.session.merged_weights()
-
-    def _update_shared(self, *, wait: bool) -> SharedCopy | None:
-        """Apply the updates that have arrived. With `wait`, return the model that all have."""
-        member = self._member
-        agreed: SharedCopy | None = None
-
-        def copy_model() -> bytes:
-            nonlocal agreed
-            agreed, digest = member.session.copy_sum()
-            return digest
-
-        planned = member.require_plan("shared") if wait else None
-        if planned is not None and member.state is State.TRAINING:
-            is_alone = planned.agree_on_model(copy_model)
-            return None if is_alone else agreed
-        # A distributed job applies updates only where all ranks wait.
-        if member.node is not None and self._loop.ranks is None and not member.loads.has_loaded:
-            apply_arrived(member.node, member.waiting)
-        return None
+        session = member.session
+        with session.reading():
+            yield session.learner.shared_weights() if has_company else session.merged_weights()
 
     def _back_up(self) -> tensors.Model:
         """Copy all tensors but the frozen parameters. Tied parameters are copied once."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Container
 from dataclasses import dataclass
 
-from p2pnode.config.addresses import CIRCUIT
 from p2pnode.network.admission import AdmissionCheck
 from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.wire.identity import PeerId, peer_from_text
+from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.link_failures import LinkFailure
 
 DIAL_ADDRESSES_MAX = 8  # Further addresses of a dial are ignored.

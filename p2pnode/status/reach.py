@@ -10,9 +10,10 @@ from collections.abc import Collection, Iterable
 from ipaddress import ip_address
 from typing import Any
 
-from p2pnode.config.addresses import CIRCUIT, is_on_public_network
+from p2pnode.config.addresses import is_on_public_network
 from p2pnode.config.invitation import Invitation, decode
 from p2pnode.config.public_network import OPT_IN_REMEDY
+from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.protocols.wire.quoting import quote
 from p2pnode.status.network import Reach
 

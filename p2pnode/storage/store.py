@@ -13,11 +13,10 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
-from p2pnode.config.addresses import CIRCUIT
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.messages import Contact, RecordKind, SignedRecord
+from p2pnode.protocols.wire.messages import CIRCUIT, Contact, RecordKind, SignedRecord
 from p2pnode.storage.checkpoints import Checkpoints
 from p2pnode.storage.database import LEDGER_FILE, STATE_FILE, insert, open_database, rows
 from p2pnode.storage.directory import RUNS, load_seed, prepare_directory, unusable_directory

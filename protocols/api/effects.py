@@ -186,7 +186,7 @@ class TermsChanged:
 
 @dataclass(frozen=True, slots=True)
 class MeanReturned:
-    """The answer to `MeanCalled`.
+    """The answer to `MeanCalled` or `DigestStated`.
 
     Attributes:
         values: The weighted mean, or nothing if no call had any weight.
@@ -197,6 +197,7 @@ class MeanReturned:
         is_repeated: True if the others have made this call earlier. The result is then theirs, or
             has no `callers` if it is no longer known.
         other_callers: The number of callers of the run's other means, or 0 if all have `callers`.
+        is_open: True if the `callers` have only arrived, and now need this member's digest.
     """
 
     values: tuple[float, ...]
@@ -206,6 +207,7 @@ class MeanReturned:
     non_finite: tuple[str, ...] = ()
     is_repeated: bool = False
     other_callers: int = 0
+    is_open: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -267,6 +267,19 @@ class MeanCalled:
 
 
 @dataclass(frozen=True, slots=True)
+class DigestStated:
+    """Like `MeanCalled`, but the members only compare a digest.
+
+    Attributes:
+        digest: `CALL_DIGEST_BYTES` long. If it is empty, the call is *open*: the answer comes once
+            all members and their updates have arrived, and this event must then follow again.
+    """
+
+    layout: str
+    digest: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
 class PublishStatistics:
     """Replace this node's statistics with the encoded `Statistics` in `data`.
 
@@ -329,6 +342,7 @@ Event = (
     | ActivityChanged
     | LoopAdvanced
     | MeanCalled
+    | DigestStated
     | Proceed
     | EndRun
     | PublishStatistics

@@ -17,7 +17,15 @@ from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.protocols.wire.messages import Contact, Hello, Neighbor, RecordKind, RunNotice, Trait
+from p2pnode.protocols.wire.messages import (
+    CIRCUIT,
+    Contact,
+    Hello,
+    Neighbor,
+    RecordKind,
+    RunNotice,
+    Trait,
+)
 
 PENALTY_FLOOD = 2.0  # Per frame above the rate limit, so fifty frames graylist a peer.
 PENALTY_DUPLICATE = 2.0  # Low, because a duplicated frame is harmless and rarely the peer's fault.
@@ -113,6 +121,11 @@ class Link:
     def contact(self) -> Contact:
         """The contact to share with other peers."""
         return Contact(self.peer, self.addresses)
+
+    @property
+    def is_relayed(self) -> bool:
+        """True if the connection leads through a relay."""
+        return CIRCUIT in self.address
 
     def charge(self, now: float, limits: Limits) -> None:
         """Count one control frame against the peer's rate limit.

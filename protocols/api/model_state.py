@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from hashlib import sha256
@@ -21,13 +22,13 @@ class Pace:
     Attributes:
         plan: This node's number of steps in the whole run, or 0 if it has no plan.
         longest_plan: The largest of all members' plans.
+        members: The number of members that are waited for, including this node.
         steps_max: Once it has taken this many steps, it must wait.
         first_step: Its steps up to this one are repeated or missed, and must be discarded.
         resume_step: Where a loop starts if it skips what it has missed.
         partners: The members that advance with it, even if none of their updates is arriving.
         absent: The members without which the run goes on, however recent their updates are.
         final_sources: The members whose frozen ledger must replace this node's, if that differs.
-        awaits_updates: True while a partner's update is in transit to it.
         has_quorum: False while too few members are present.
         has_end: True if the members are going to end with one model: the run is planned, or the
             swarm's creator has ended it.
@@ -37,13 +38,13 @@ class Pace:
     end_reason: EndReason = EndReason.NONE
     plan: int = 0
     longest_plan: int = 0
+    members: int = 0
     steps_max: float = math.inf
     first_step: int = 0
     resume_step: int = 0
     partners: tuple[PeerId, ...] = ()
     absent: tuple[PeerId, ...] = ()
     final_sources: tuple[PeerId, ...] = ()
-    awaits_updates: bool = False
     has_quorum: bool = True
     has_end: bool = False
 
@@ -108,6 +109,8 @@ class ModelState:
         has_published: True if that ledger had entries of this node when it started.
         has_finished: True once this node has published its last update.
         pace: See `protocols.rounds`, which keeps this up to date.
+        copy_s: The time in which this node can send one copy of an update, or 0 if unknown.
+        routes: The forwarder of its updates for each peer that has one; see `planned.routes`.
         setup_check: See `protocols.records.setup_mode`, which keeps this up to date.
     """
 
@@ -126,6 +129,8 @@ class ModelState:
     has_published: bool = False
     has_finished: bool = False
     pace: Pace = OPEN_ENDED
+    copy_s: float = 0.0
+    routes: Mapping[PeerId, PeerId] = field(default_factory=dict)
     setup_check: SetupCheck = SetupCheck.PASSED
 
     @property

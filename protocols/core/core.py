@@ -216,6 +216,7 @@ class Core:
             refs=self._refs,
         )
         self._modes = make_modes(settings.modes, context)
+        self._membership.run_members = self._model.pace.members
 
         # These messages have their own bounds, and are exempt from a link's rate limit.
         self._self_limited: set[type] = {Chunk, Want}
@@ -242,7 +243,7 @@ class Core:
 
     @property
     def needs_peers(self) -> bool:
-        """True if the active view is below its minimum size."""
+        """True if discovery should hurry. The members of a small run learn of each other anyway."""
         return len(self._membership.active) < self._limits.active_view_min
 
     def handle(self, event: Event, now: float) -> list[Effect]:
@@ -316,6 +317,9 @@ class Core:
     def _next_deadline(self, now: float) -> float:
         if self._leaving:
             return math.inf
+        if self._membership.run_members != self._model.pace.members:
+            self._membership.run_members = self._model.pace.members
+            self._peers_changed = True
         if self._peers_changed or now >= self._peers_due:
             self._peers_due = min(
                 self._membership.deadline, self._idle_deadline(), self._visits.deadline
@@ -395,7 +399,7 @@ class Core:
             if link.dialed and link.state is LinkState.OPEN and not link.handshake.visitor_hello:
                 asked += 1
                 # Each request for a slot is urgent, and may evict one of that member's peers.
-                if asked > self._limits.active_view_min:
+                if asked > self._membership.view_min:
                     self._membership.close(link, CloseReason.IDLE, "enough peers", turn)
             self._accept_if_member(link, turn)
         self._visits.announce(notice, turn)

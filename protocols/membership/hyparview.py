@@ -17,6 +17,7 @@ This differs from the paper (Leitão, Pereira and Rodrigues 2007) as follows:
   would stay in closed cliques.
 * A full view dials one lost peer every `REACH_S`. Otherwise the halves of a partitioned swarm
   would never find each other again.
+* In a small planned run, the view has room for all members, and each is dialed at once.
 """
 
 from __future__ import annotations
@@ -77,6 +78,9 @@ class Membership:
             neighbors that are connected.
         barred: A live set of peers that are never dialed, kept or passed on.
         addresses: Multiaddrs at which this node can be dialed.
+
+    Attributes:
+        run_members: The number of members in this node's planned run, or 0. The core sets it.
     """
 
     def __init__(
@@ -95,6 +99,8 @@ class Membership:
         self._barred = barred
         self._me = me
         self._limits = limits
+        self.run_members = 0
+        self._is_newcomer = not contacts  # Until it has had an active peer.
         self._randomness = randomness
         self._links = links
         self.dialer = DialBackoff(limits, randomness)
@@ -116,7 +122,7 @@ class Membership:
             self._next_rotation = now + limits.swap_s * randomness.uniform(0.2, 1.0)
             self._next_redial = now + REACH_S * randomness.uniform(0.2, 1.0)
         self._forced_dials: dict[PeerId, None] = {}  # Dials made although the view is full.
-        # Slots above `active_view_min` are filled with exponential backoff.
+        # Slots above `view_min` are filled with exponential backoff.
         self._next_fill = now
         self._fill_wait_s = limits.redial_s_min
 
@@ -164,7 +170,8 @@ class Membership:
                 or peer in self._forced_dials
             )
             self._forced_dials.pop(peer, None)
-            turn.send(peer, Neighbor(urgent, newcomer=not self.active and not self.passive))
+            knows_nobody = not (self.active or self.passive)
+            turn.send(peer, Neighbor(urgent, newcomer=self._is_newcomer or knows_nobody))
 
     def on_visit(self, link: Link, turn: Turn) -> None:
         """Exchange contacts with a member of another run, which may know members of this run."""
@@ -257,7 +264,7 @@ class Membership:
         next_hops = [peer for peer in self.active if peer not in (link.peer, newcomer.peer)]
         if hops == WALK_HOPS_PASSIVE or not next_hops or hops == 0:
             self.address_book.add_unverified(newcomer, turn.now)
-        if hops == 0 or not next_hops or len(self.active) < self._limits.active_view_min:
+        if hops == 0 or not next_hops or len(self.active) < self.view_min:
             self._connect_newcomer(newcomer, turn)
         if hops > 0 and next_hops and self._walks.take(turn.now):
             turn.send(self._randomness.choice(next_hops), ForwardJoin(newcomer, hops - 1))
@@ -344,6 +351,27 @@ class Membership:
         backoff_ends = (self.dialer.next_at(peer, alone=alone) for peer in self._dial_candidates())
         return min(timer_at, max(dial_at, min(backoff_ends, default=math.inf)))
 
+    # The size of the active view
+
+    @property
+    def view_min(self) -> int:
+        """With fewer active peers, this node looks for more at once."""
+        usual = self._limits.active_view_min
+        return max(usual, self.run_members - 1) if self._links_all else usual
+
+    @property
+    def _view_max(self) -> int:
+        """A small run may have members of which this node has not heard yet."""
+        return self._limits.peers_max if self._links_all else self._limits.active_view_max
+
+    @property
+    def _links_all(self) -> bool:
+        """A relay has too few circuits to link all pairs of members."""
+        limits = self._limits
+        if not limits.is_mesh(self.run_members):
+            return False
+        return sum(link.is_relayed for link in self.active.values()) < limits.active_view_max
+
     # Helpers
 
     @property
@@ -354,7 +382,7 @@ class Membership:
     @property
     def _needs_peers(self) -> bool:
         """True if empty slots must be filled at once. A nearly full view can wait."""
-        return self._fixed is not None or self._responsive_count < self._limits.active_view_min
+        return self._fixed is not None or self._responsive_count < self.view_min
 
     def _reset_fill_backoff(self, now: float) -> None:
         """Dial again soon: a peer is gone, so its other neighbors may have room too."""
@@ -365,12 +393,14 @@ class Membership:
         """Count the free slots. If too few peers respond, suspects' slots count as free."""
         responsive = self._responsive_count
         occupied = responsive if responsive < self._limits.active_view_min else len(self.active)
-        return self._limits.active_view_max - occupied
+        return self._view_max - occupied
 
     def _add_active(self, link: Link, turn: Turn) -> None:
-        if len(self.active) >= self._limits.active_view_max and self._fixed is None:
+        if len(self.active) >= self._view_max and self._fixed is None:
             self._evict(self._pick_evicted(), "made room", CloseReason.VIEW_FULL, turn)
         self.active[link.peer] = link
+        self._is_newcomer = False
+        link.overlay.shuffled_at = -math.inf  # A shuffle during its visit must not block the next.
         self.address_book.on_active(link.peer)
         self.failure_detector.watch(link)
         self.dialer.succeeded(link.peer)
@@ -424,7 +454,7 @@ class Membership:
 
         This breaks up cliques, and changing partners also mixes models faster.
         """
-        if len(self.active) < self._limits.active_view_max:
+        if len(self.active) < self._view_max:
             return
         strangers = [
             peer
@@ -437,11 +467,7 @@ class Membership:
 
     def _redial_lost_peer(self, turn: Turn) -> None:
         """Dial a lost peer. After a partition, the views on both sides are full."""
-        if (
-            self._forced_dials
-            or self.dialer.free <= 0
-            or self._responsive_count < self._limits.active_view_min
-        ):
+        if self._forced_dials or self.dialer.free <= 0 or self._responsive_count < self.view_min:
             return  # A node that needs peers dials them anyway.
         peer = self.address_book.next_lost_peer(self._links, turn.now)
         if peer is not None:
@@ -465,7 +491,7 @@ class Membership:
         lost = self.address_book.lost
         seeds = self.address_book.seeds
         wanted = chain(passive, (peer for peer in lost if peer not in passive))
-        if self._responsive_count < self._limits.active_view_min:
+        if self._responsive_count < self.view_min:
             wanted = chain(
                 wanted, (peer for peer in seeds if peer not in passive and peer not in lost)
             )
@@ -473,8 +499,8 @@ class Membership:
 
     def _slots_to_fill(self) -> int:
         """Return how many peers to look for at once, given that others dial this node too."""
-        missing = self._limits.active_view_min - self._responsive_count
-        return missing if missing > 0 else self._limits.active_view_max - len(self.active)
+        missing = self.view_min - self._responsive_count
+        return missing if missing > 0 else self._view_max - len(self.active)
 
     @property
     def connecting_count(self) -> int:
@@ -504,7 +530,7 @@ class Membership:
         return 0.0 if len(due) < slots else sorted(due)[len(due) - slots]
 
     def _refill_active_view(self, turn: Turn) -> None:
-        """Dial for empty slots: at once up to `active_view_min`, and gradually above it."""
+        """Dial for empty slots: at once up to `view_min`, and gradually above it."""
         is_urgent = self._needs_peers
         if not is_urgent and turn.now < self._next_fill:
             return

@@ -28,19 +28,20 @@ from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.store import (
     EXCHANGE_S_MIN,
     NAME_BYTES_MAX,
+    TAG_BYTES,
     VERSION_MAX,
     RecordStore,
     RecordType,
     Stored,
+    tag_of,
 )
 from p2pnode.protocols.wire.fields import Cap, RecordDecoder
 from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.limits import NEIGHBORS_MAX
 from p2pnode.protocols.wire.messages import RecordKind, truncate_text
 
 METRIC_BYTES_MAX = 24
 VERSION_BYTES_MAX = 16
-LINKS_MAX = 8
-TAG_BYTES = 4
 LIFETIME_S_MAX = 86_400
 EVALUATION_BYTES_MAX = 6 * 1024  # Fits three 64-bit counts for each of 200 classes.
 SUSPICIONS_MAX = 16
@@ -87,7 +88,7 @@ class Presence:
     metric: Annotated[str, Cap(METRIC_BYTES_MAX)]
     value: _Figure
     version: Annotated[str, Cap(VERSION_BYTES_MAX)]
-    links: Annotated[bytes, Cap(LINKS_MAX * TAG_BYTES)]
+    links: Annotated[bytes, Cap(NEIGHBORS_MAX * TAG_BYTES)]
     test_loss: _Figure = b""
     train_loss: _Figure = b""
     stride: _Figure = b""
@@ -181,7 +182,7 @@ class PresenceMode(RecordStore[Presence]):
     def _next_presence(self) -> Presence:
         evaluation = self._evaluation
         number = max((presence.number for presence in self.records_of(self._me)), default=0)
-        neighbors = sorted(self._context.active)[:LINKS_MAX]
+        neighbors = sorted(self._context.active)[:NEIGHBORS_MAX]
         return Presence(
             author=self._context.identity.peer,
             number=min(number + 1, VERSION_MAX),
@@ -191,7 +192,7 @@ class PresenceMode(RecordStore[Presence]):
             metric=truncate_text(self._settings.metric, METRIC_BYTES_MAX),
             value=_pack_value(evaluation.value),
             version=truncate_text(self._settings.version, VERSION_BYTES_MAX),
-            links=b"".join(_tag(peer) for peer in neighbors),
+            links=b"".join(tag_of(peer) for peer in neighbors),
             test_loss=_pack_value(evaluation.loss),
             train_loss=_pack_value(self._train_loss),
             stride=_pack_value(self._strides.latest or None),
@@ -325,7 +326,7 @@ class PresenceMode(RecordStore[Presence]):
     def status(self) -> PresenceStatus:
         """Return the last records of the other members."""
         peers = {
-            _tag(peer): peer
+            tag_of(peer): peer
             for peer in (self._context.identity.peer, *self._context.active, *self.table)
         }
         others = sorted(self.table.keys() - {self._me})
@@ -355,12 +356,8 @@ class PresenceMode(RecordStore[Presence]):
         )
 
 
-def _tag(peer: PeerId) -> bytes:
-    return peer[:TAG_BYTES]
-
-
 def _suspicion_of(presence: Presence) -> Suspicion:
-    return Suspicion(_tag(presence.author), presence.number)
+    return Suspicion(tag_of(presence.author), presence.number)
 
 
 def _figures(presence: Presence) -> Presence:

@@ -2,8 +2,8 @@
 
 An author pushes a new record to its active peers. Everything else is reconciliation by version
 vectors (`RecordExchange`): with each new peer, regularly with a random peer, and with all peers
-after each change. Records of a *flooded* kind are also pushed on to all peers. A store without
-records sends nothing.
+after each change. Records of a *flooded* kind are also pushed on to the peers that may lack them. A
+store without records sends nothing.
 
 A record is kept only if a member has signed it for this swarm and run. It stays until it is
 replaced, its author is banned, or the table needs its room for a connected member.
@@ -39,6 +39,7 @@ from p2pnode.protocols.wire.messages import (
 from p2pnode.protocols.wire.signatures import check_record, sign_record
 
 KEY_BYTES = 4
+TAG_BYTES = 4
 VERSION_MAX = (1 << 32) - 1
 NAME_BYTES_MAX = 32  # Of a member's name.
 EXCHANGE_S_MIN = 1.0  # Between two version vectors to one peer.
@@ -50,6 +51,11 @@ UNANSWERED_MAX = 8  # A peer that ignores this many exchanges in a row has no su
 # Records count against a link's rate limit as one frame per this many signature checks or bytes.
 CHECKS_PER_CHARGE = 2
 BYTES_PER_CHARGE = 4096
+
+
+def tag_of(peer: PeerId) -> bytes:
+    """Return a member's short name in records."""
+    return peer[:TAG_BYTES]
 
 
 class Record(Protocol):
@@ -146,6 +152,10 @@ class RecordStore(LearningMode, Generic[R]):
     def on_received(self, record: R, turn: Turn) -> None:
         """Called for each new record. It may be one of this node's, from before a restart."""
 
+    def has_reached(self, record: R, peer: PeerId) -> bool:
+        """Return True if the author of a flooded record has sent it to a peer itself."""
+        return False
+
     def ask(self, peer: PeerId, turn: Turn) -> None:
         """Send a peer our version vector."""
         state = self._state_of(peer)
@@ -189,17 +199,21 @@ class RecordStore(LearningMode, Generic[R]):
         self._unsent[self._me, record.slot] = self._me
 
     def push(self, turn: Turn) -> None:
-        """Send the records of `publish`, and received flooded records, to all active peers now."""
+        """Send the records of `publish`, and received flooded ones, to peers that may lack them."""
         limit = None if self._type.is_flooded else PUSH_RECORDS_MAX
         unsent = []
         for author, slot in list(self._unsent)[:limit]:
             source = self._unsent.pop((author, slot))
             if slot in self.table.get(author, ()):
-                unsent.append((self.table[author][slot].wire, (author, source)))
+                unsent.append((self.table[author][slot], (author, source)))
         delay_s = FLOOD_S if self._type.is_flooded else len(unsent) / RECORDS_PER_S
         self._push_at = turn.now + delay_s
         for peer in self._context.active:
-            records = [record for record, holders in unsent if peer not in holders]
+            records = [
+                stored.wire
+                for stored, holders in unsent
+                if peer not in holders and not self.has_reached(stored.record, peer)
+            ]
             self._exchange.send(peer, records, turn)
 
     def discard(self, author: PeerId, slot: bytes) -> None:
@@ -241,7 +255,9 @@ class RecordStore(LearningMode, Generic[R]):
         for state in self._peers.values():  # Including the sender, which may have more.
             state.has_news = True
         if self._type.is_flooded and link is not None:
-            self._unsent[author, record.slot] = link.peer
+            others = (peer for peer in context.active if peer not in (author, link.peer))
+            if not all(self.has_reached(record, peer) for peer in others):
+                self._unsent[author, record.slot] = link.peer
         self.on_received(record, turn)
 
     def _put(self, record: R, signed: SignedRecord, now: float) -> None:

@@ -1,6 +1,6 @@
 """Spread entries along one broadcast tree per log. `anti_entropy` finds what a tree has missed.
 
-* **Push.** An author pushes its batches to all active peers. A node that receives a new log
+* **Push.** An author pushes its batches to its active peers. A node that receives a new log
   announces it once to its other peers. A peer that still lacks the entries after a while requests
   them, which subscribes it to the log. A duplicate is answered with `Prune`, which unsubscribes.
   This is Plumtree, except that trees are built by requests: flooding first and pruning later cost a
@@ -8,6 +8,8 @@
 * **Tree repair.** When a link fails, the logs that it delivered are requested from other peers. If
   all remaining peers receive a log from this node, they are asked to push everything again
   (*graft*).
+* **Forwarding.** An author with a slow uplink may ask peers to push its log to others in its place.
+  Only the author can end that, because a receiver would not know that it has no other source.
 
 Pushes never exceed a peer's rate limits; the peer requests the rest later.
 
@@ -26,6 +28,7 @@ from p2pnode.protocols.replication.messages import (
     BATCHES_HEADER_BYTES,
     FRAME_OVERHEAD_BYTES,
     BatchesKind,
+    Forward,
     Prune,
     SignedBatches,
     VectorKind,
@@ -34,7 +37,7 @@ from p2pnode.protocols.replication.messages import (
 )
 from p2pnode.protocols.replication.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.wire.entries import SignedBatch
-from p2pnode.protocols.wire.identity import LogId, PeerId
+from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits, remember
 
 PRUNE_RETRY_S = 5.0  # In case a prune was lost. Not tuned.
@@ -55,6 +58,7 @@ class Broadcast:
         self._limits = limits
         self._peer_states = peer_states
         self._parents: dict[LogId, PeerId] = {}  # Who first pushed each log's newest batch.
+        self._routes: dict[PeerId, PeerId] = {}  # See `delegate`.
         self.new_batches = 0
         self.duplicates = 0
 
@@ -65,7 +69,7 @@ class Broadcast:
         for state in self._peer_states.values():
             if state is source or state.conflict or state.counts.get(tag, 0) >= batch.end:
                 continue
-            if tag in state.eager:
+            if state.is_subscribed(tag):
                 state.outbox.append(batch)
             elif tag not in state.announced:
                 remember(state.announced, tag, None, self._limits.ledger_logs_max)
@@ -80,6 +84,34 @@ class Broadcast:
         """Subscribe all peers to this node's current log."""
         for state in self._peer_states.values():
             self.push_own_log(state)
+
+    def delegate(self, routes: Mapping[PeerId, PeerId], turn: Turn) -> None:
+        """Have the next batches of this node's log reach each receiver through its forwarder."""
+        states = self._peer_states
+        tag = self._ledger.tag(self._ledger.own_log)
+        earlier = self._routes
+        self._routes = {to: by for to, by in routes.items() if to in states and by in states}
+        forwarders = {*earlier.values(), *self._routes.values()}
+        for peer, state in states.items():
+            if peer in self._routes:
+                state.eager.pop(tag, None)
+                remember(state.announced, tag, None, self._limits.ledger_logs_max)
+            elif peer in earlier or peer in forwarders:
+                self.push_own_log(state)
+            if peer in forwarders:
+                receivers = sorted(to for to, by in self._routes.items() if by == peer)
+                turn.send(peer, Forward(tag, tuple(receivers)))
+
+    def on_forward(self, sender: PeerLedgerState, request: Forward) -> None:
+        """Push a peer's own log to the receivers that it names."""
+        log = self._ledger.resolve(request.tag)
+        if log is None or author_of(log) != sender.link.peer:
+            return
+        for peer, state in self._peer_states.items():
+            if peer in request.receivers:
+                remember(state.forwarded, request.tag, None, self._limits.ledger_logs_max)
+            else:
+                state.forwarded.pop(request.tag, None)
 
     def on_batch(
         self,
@@ -154,7 +186,7 @@ class Broadcast:
     def _lacks(self, state: PeerLedgerState, batch: SignedBatch) -> bool:
         """Return True if the peer subscribes to this batch's log and is not known to have it."""
         tag = self._ledger.tag(batch.log)
-        return state.counts.get(tag, 0) < batch.end and tag in state.eager
+        return state.counts.get(tag, 0) < batch.end and state.is_subscribed(tag)
 
     def send_batches(self, state: PeerLedgerState, message: SignedBatches, turn: Turn) -> None:
         """Send batches to a peer, and record that it has them."""
@@ -179,6 +211,9 @@ class Broadcast:
 
     def on_peer_lost(self, lost: PeerLedgerState) -> None:
         """Find new parents for the logs that a lost peer was pushing."""
+        for receiver, forwarder in self._routes.items():
+            if forwarder == lost.link.peer and (state := self._peer_states.get(receiver)):
+                state.to_announce[self._ledger.tag(self._ledger.own_log)] = None
         orphans = [log for log, peer in self._parents.items() if peer == lost.link.peer]
         for index, log in enumerate(orphans):
             del self._parents[log]
@@ -186,7 +221,8 @@ class Broadcast:
                 continue
             tag = self._ledger.tag(log)
             # A peer that receives the log from this node cannot be its parent.
-            candidates = [state for state in self._peer_states.values() if tag not in state.eager]
+            states = self._peer_states.values()
+            candidates = [state for state in states if not state.is_subscribed(tag)]
             if candidates:
                 candidates[index % len(candidates)].orphans[tag] = None
                 continue

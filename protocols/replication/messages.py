@@ -22,8 +22,8 @@ from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX
 from p2pnode.protocols.wire.codec import HEADER_BYTES
 from p2pnode.protocols.wire.entries import PATH_HASH_BYTES, AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX, Cap, exactly, malformed
-from p2pnode.protocols.wire.identity import LOG_ID_BYTES, SIGNATURE_BYTES, LogId
-from p2pnode.protocols.wire.limits import Limits
+from p2pnode.protocols.wire.identity import LOG_ID_BYTES, SIGNATURE_BYTES, LogId, PeerId
+from p2pnode.protocols.wire.limits import NEIGHBORS_MAX, Limits
 from p2pnode.protocols.wire.merkle import Buffer, Digest
 from p2pnode.protocols.wire.messages import Message, message
 
@@ -204,6 +204,14 @@ class Prune(Message):
     tags: Annotated[tuple[Tag, ...], Cap(ASK_ITEMS_MAX, minimum=1)]
 
 
+@message(21)
+class Forward(Message):
+    """Asks a peer to push the sender's own log to these peers. It replaces an earlier request."""
+
+    tag: Tag
+    receivers: Annotated[tuple[PeerId, ...], Cap(NEIGHBORS_MAX)]
+
+
 @message(23)
 class LedgerCheckpointRequest(Message):
     """Asks for a checkpoint. The number of `missing` entries tells how recent it must be."""
@@ -225,6 +233,7 @@ LedgerMessage = (
     | BatchRequest
     | SignedBatches
     | Prune
+    | Forward
     | LedgerCheckpointRequest
     | LedgerCheckpointOffer
 )

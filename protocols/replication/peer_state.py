@@ -191,6 +191,7 @@ class PeerLedgerState:
 
         # The broadcast tree. The `to_` queues are flushed at the end of each turn.
         self.eager: dict[bytes, None] = {}  # Logs that are pushed to the peer.
+        self.forwarded: dict[bytes, None] = {}  # Likewise, but at the request of their authors.
         self.outbox: list[SignedBatch] = []  # Batches that wait for the window.
         self.announced: dict[bytes, None] = {}
         self.to_announce: dict[bytes, None] = {}
@@ -249,6 +250,10 @@ class PeerLedgerState:
     def is_lagging(self, now: float) -> bool:
         """Return True if entries are waiting for the peer, or it reports that it is behind."""
         return bool(self.is_behind or self.outbox) or self.window.is_late(now)
+
+    def is_subscribed(self, tag: bytes) -> bool:
+        """Return True if a log is pushed to the peer."""
+        return tag in self.eager or tag in self.forwarded
 
     # Traffic
 

@@ -270,8 +270,9 @@ class RangeRepair:
             if part and part[-1].end < min(last, log.count):
                 unfinished.append(tag)
 
-        if state.is_behind:
-            for tag in unfinished:
+        for tag in unfinished:  # The peer asks again only if it knows that there is more.
+            state.to_announce[tag] = None
+            if state.is_behind:
                 state.eager.pop(tag, None)
                 state.announced.pop(tag, None)
         if compacted:  # These rows show the peer that it needs a checkpoint.

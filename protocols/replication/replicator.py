@@ -31,6 +31,7 @@ from p2pnode.protocols.replication.events import (
 from p2pnode.protocols.replication.messages import (
     BatchesKind,
     BatchRequest,
+    Forward,
     LedgerCheckpointOffer,
     LedgerCheckpointRequest,
     LedgerSummary,
@@ -196,6 +197,8 @@ class Replicator:
             case Prune(tags):
                 for tag in tags:
                     state.eager.pop(tag, None)
+            case Forward():
+                self.broadcast.on_forward(state, message)
             case Pong(token):
                 state.window.on_pong(token, turn.now)
             case LedgerCheckpointRequest() if not self.adoption.on_probation:

@@ -17,6 +17,7 @@ of most neighbors count, who could stop the exchange anyway.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median_low
@@ -39,6 +40,9 @@ SLOWDOWN_MAX = 16
 CHECKPOINT_FACTOR = 0.25
 RECOVERY_FACTOR = 0.5  # An interval that ends sooner than this floods the link again. Not tuned.
 FRAGMENTS_TRACKED_MAX = 16
+MEASUREMENTS = 10  # The uplink's speed is the mean over this many fragments. Not tuned.
+COPY_S_MIN = 0.001
+COPY_CHANGE_MIN = 1.5  # A factor. Routes would follow the noise of the measurements.
 SILENCE_S = 1.0  # Neighbors count as silent after this, plus twice the oldest age. Not tuned.
 
 
@@ -49,11 +53,12 @@ def wire_bytes(code: SparseCode) -> int:
     return code.update_bytes + batches * (BATCH_OVERHEAD_BYTES + path_bytes)
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True, eq=False)
 class _Receiver:
     """A neighbor, which has a fragment once it has acknowledged `sent` bytes."""
 
     state: PeerLedgerState
+    is_direct: bool
     sent: float = math.inf
     needed_checkpoint: bool = False
 
@@ -68,7 +73,9 @@ class _Fragment:
     published_at: float
     neighbors: int
     awaited: list[_Receiver]
+    copies: int  # That this node sends itself.
     age_s: float = 0.0
+    has_first_receiver: bool = False
 
     @property
     def has_reached_half(self) -> bool:
@@ -101,6 +108,10 @@ class Delivery:
         self._limits = limits
         self._peer_states = peer_states
         self._stated: dict[PeerId, float] = {}
+        # The uplink's seconds for each recent fragment, and the copies of an update in them.
+        self._measurements: deque[tuple[float, float]] = deque(maxlen=MEASUREMENTS)
+        self._measured_at = NEVER
+        self._copy_s = 0.0
         self._latest = self._new_fragment(0, code.slices, NEVER)
         self._delivered = self._latest  # The last fragment that all neighbors have acknowledged.
         self._undelivered: list[_Fragment] = []
@@ -128,9 +139,30 @@ class Delivery:
                 self._half_interval_s = fragment.age_s / fragment.fraction
             awaited = fragment.awaited
             fragment.awaited = [each for each in awaited if self._awaits(each, fragment, turn)]
+            for receiver in awaited:
+                if receiver not in fragment.awaited:
+                    self._measure_uplink(fragment, receiver, turn.now)
             if not fragment.awaited:
                 self._delivered = fragment
         self._undelivered = [fragment for fragment in self._undelivered if fragment.awaited]
+
+    def _measure_uplink(self, fragment: _Fragment, receiver: _Receiver, now: float) -> None:
+        """All copies share the uplink, so the first arrives late only if the uplink is slow."""
+        is_acknowledged = receiver.state.window.acknowledged >= receiver.sent
+        if receiver.is_direct and is_acknowledged and not fragment.has_first_receiver:
+            fragment.has_first_receiver = True
+            busy_s = now - max(fragment.published_at, self._measured_at)
+            self._measured_at = now
+            self._measurements.append((busy_s, fragment.fraction * fragment.copies))
+            total_s, copies = map(sum, zip(*self._measurements, strict=True))
+            copy_s = max(COPY_S_MIN, total_s / copies)
+            if max(copy_s, self._copy_s) > COPY_CHANGE_MIN * min(copy_s, self._copy_s):
+                self._copy_s = copy_s
+
+    def copy_s(self, allowed_bytes_per_s: float) -> float:
+        """Return the time in which this node can send one copy of an update, or 0 if unknown."""
+        allowed_s = self.update_bytes / max(1.0, allowed_bytes_per_s)
+        return max(self._copy_s, allowed_s) if self._copy_s else 0.0
 
     def choose_intervals(
         self, peers: Sequence[PeerId], allowed_bytes_per_s: float, *, is_planned: bool
@@ -176,7 +208,9 @@ class Delivery:
         return latest.age_s if is_planned else 0.0
 
     def _new_fragment(self, first: int, count: int, now: float) -> _Fragment:
-        awaited = [_Receiver(state=each) for each in self._peer_states.values() if _receives(each)]
+        tag = self._ledger.tag(self._ledger.own_log)
+        states = filter(_receives, self._peer_states.values())
+        awaited = [_Receiver(state=state, is_direct=tag in state.eager) for state in states]
         return _Fragment(
             log=self._ledger.own_log,
             end=first + count,
@@ -184,6 +218,7 @@ class Delivery:
             published_at=now,
             neighbors=len(awaited),
             awaited=awaited,
+            copies=sum(receiver.is_direct for receiver in awaited),
         )
 
     def _awaits(self, receiver: _Receiver, fragment: _Fragment, turn: Turn) -> bool:

@@ -110,6 +110,8 @@ class LedgerMode(LearningMode):
         replicator = self.replicator
         match event:
             case StepsTaken():
+                if event.codes:
+                    replicator.broadcast.delegate(self._context.model.routes, turn)
                 self.jobs.on_trained(event, turn.now)
                 replicator.publisher.append(event.codes, turn.now)
                 if event.verdict is not None:

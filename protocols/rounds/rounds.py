@@ -320,6 +320,7 @@ class Rounds:
         self.throttle.update(turn.now, authors=1 + len(self._peers))
         if self.delivery is not None:
             self.delivery.update(turn)
+            self._model.copy_s = self.delivery.copy_s(self._allowed_bytes_per_s)
             self._replicator.anti_entropy.announce(
                 is_behind=self.throttle.is_behind, interval_s=self.delivery.limit_interval_s
             )

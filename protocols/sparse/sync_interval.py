@@ -2,7 +2,8 @@
 
 An update is published in *fragments*, which are spread over its round. A member
 
-* **may** publish a fragment from `earliest_step` on, if its links are ready; see `rounds.delivery`;
+* **may** publish a fragment from `earliest_step` on, if its links are ready (`rounds.delivery`),
+  and an epoch is not about to end;
 * **must** publish it at `latest_step` of a planned run, however slow the links are. The other
   members then wait for it to arrive; see `rounds.planned.transit`.
 

@@ -23,6 +23,7 @@ def remember(table: dict[K, V], key: K, value: V, size_max: int) -> None:
 
 STEPS_MAX = 1 << 40  # Of a member in a planned run.
 PATIENCE_S = 300.0  # The default wait for a failed member: long enough to reboot a machine.
+NEIGHBORS_MAX = 16  # Active peers that a message can list.
 ADDRESSES_MAX = 4  # Per contact. A node behind NAT has one or two useful ones.
 TEXT_BYTES_MAX = 200  # The reason in a `Bye`: one sentence.
 SHUFFLE_ACTIVE_MAX = 3  # Contacts from the active view in a shuffle (ka in HyParView).
@@ -49,19 +50,22 @@ class Limits:
     # Membership. HyParView (Leitão et al. 2007) §4.3 uses views of 5 and 30 for 10,000 nodes
     active_view_max: int = 5  # A fan-out of 4, plus one, as in the paper.
     active_view_min: int = 3  # Below this, a node looks for peers at once. Not tuned.
+    # In a planned run of up to this many members, all are linked, which loads uplinks equally.
+    mesh_members_max: int = 10
     shuffle_passive_max: int = 4  # Contacts from the passive view in a shuffle (kp).
     shuffle_s: float = 10.0  # Not specified in the paper. A shuffle costs a few hundred bytes.
     # A full view swaps in a random contact this often, to break up cliques. Not tuned.
     swap_s: float = 30.0
     ping_interval_s: float = 5.0  # Silence before a ping (memberlist: 1 s on a LAN, 5 s on a WAN).
-    frames_per_s_max: float = 100.0  # Control frames per link. Honest peers send a few.
+    # Control frames per link. Honest peers send a few, or most of this while epochs are very short.
+    frames_per_s_max: float = 200.0
     frames_burst_max: float = 500.0  # Frames accepted at once after an idle period.
     links_max: int = 32  # Bounds per-peer state. The last few slots are reserved for our own dials.
     # Concurrent dials. Dialing a dead address can take 20 s (measured against a limit of 4).
     dials_max: int = 8
     redial_s_min: float = 1.0  # Initial backoff after a failed dial. It doubles, with jitter.
     redial_s_max: float = 60.0  # Longest backoff.
-    redial_alone_s_max: float = 5.0  # Longest backoff while the node has no active peer.
+    redial_alone_s_max: float = 2.0  # Longest backoff while the node has no active peer.
     refused_s: float = 300.0  # Backoff for a peer of another swarm or schema.
     contacts_known_max: int = 256  # Remembered backoffs and refusals. Strangers can add rows.
 
@@ -154,7 +158,7 @@ class Limits:
     # Timeout for the next frame of a response. It doubles after a timeout, at most twice. Not
     # tuned.
     ask_patience_s: float = 1.0
-    # Frames of new entries pushed to a peer: under half of `frames_per_s_max`. The peer requests
+    # Frames of new entries pushed to a peer: well under `frames_per_s_max`. The peer requests
     # the rest.
     pushes_per_s_max: float = 40.0
     pushes_burst_max: float = 200.0
@@ -201,6 +205,8 @@ class Limits:
             raise ValueError("active_view_min is above active_view_max")
         if self.links_max <= self.active_view_max:
             raise ValueError("links_max must be above active_view_max, or no new peer can connect")
+        if self.mesh_members_max > NEIGHBORS_MAX:
+            raise ValueError(f"mesh_members_max must be at most {NEIGHBORS_MAX}")
         if self.serve_models_max < OWN_MODELS_KEPT:
             raise ValueError(f"serve_models_max must be at least {OWN_MODELS_KEPT}")
         if self.window_chunks > SERVE_CHUNKS_MAX:
@@ -214,6 +220,15 @@ class Limits:
         if 4 * self.batch_entries_max + 110 > self.frame_bytes_max:
             raise ValueError("a batch of batch_entries_max does not fit into frame_bytes_max")
 
+    @property
+    def peers_max(self) -> int:
+        """The number of active peers in a small planned run."""
+        return max(self.active_view_max, min(self.mesh_members_max, self.links_max) - 1)
+
+    def is_mesh(self, members: int) -> bool:
+        """Return True if a planned run with this many members links all of them."""
+        return 0 < members <= self.peers_max + 1
+
 
 LAPTOP = Limits()
 
@@ -222,6 +237,8 @@ EDGE = replace(
     LAPTOP,
     active_view_max=3,
     active_view_min=2,
+    mesh_members_max=4,
+    redial_alone_s_max=5.0,
     links_max=8,
     fetches_max=1,
     parked_fetches_max=1,

@@ -100,6 +100,9 @@ def truncate_text(text: str, size: int) -> str:
     return text.encode()[:size].decode(errors="ignore")
 
 
+CIRCUIT = "/p2p-circuit"  # An address that contains this leads through a relay.
+
+
 def is_multiaddr(text: str) -> bool:
     """Return True if `text` has the characters of a multiaddr. It is not parsed."""
     return text.startswith("/") and text.isascii() and text.isprintable()

@@ -164,7 +164,7 @@ class Checks:
             ("models ready", gossip.models_ready, limits.models_ready_max),
         ]
         if self._overlay:
-            tables.append(("active view", status.active_count, limits.active_view_max))
+            tables.append(("active view", status.active_count, limits.peers_max))
         for name, size, bound in tables:
             self.check_table(node, name, size, bound)
 

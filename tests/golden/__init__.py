@@ -34,6 +34,7 @@ from p2pnode.protocols.records.store import VERSION_MAX, record_key
 from p2pnode.protocols.replication.messages import (
     BatchesKind,
     BatchRequest,
+    Forward,
     LedgerCheckpointOffer,
     LedgerCheckpointRequest,
     LedgerSummary,
@@ -211,6 +212,8 @@ def _other_records() -> dict[str, Message]:
         waives_newcomers=True,
         log=b"a start",
         entries=400,
+        neighbors=(b"peer",),
+        copy_ms=440,
     )
     measured = MeasuredPart(KEY.peer, 3, 70_000, True, bytes.fromhex("0000c0bf00002040"))
     setup = SetupRecord(
@@ -376,6 +379,7 @@ def _scalars() -> dict[str, Message]:
             (), VectorKind.FINAL, VectorTotals((1 << 32) - 1, (1 << 64) - 1, half)
         ),
         "prune": Prune(tags),
+        "forward": Forward(tags[0], (PEER,)),
         "checkpoint ask": LedgerCheckpointRequest(7),
         "checkpoint offer": LedgerCheckpointOffer(DIGEST, 1),
         "checkpoint offer largest": LedgerCheckpointOffer(DIGEST, UINT_MAX),

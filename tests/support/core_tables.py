@@ -42,7 +42,7 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
     return {
         "links": (len(core._links), limits.links_max),
         "absent visitors": (len(core._visits._absent), limits.links_max),
-        "active": (len(members.active), limits.active_view_max),
+        "active": (len(members.active), limits.peers_max),
         "passive": (len(members.passive), PASSIVE_VIEW_MAX),
         "seeds": (len(members.address_book.seeds), limits.contacts_known_max),
         "unheard": (len(members.address_book._unanswered_seeds), limits.contacts_known_max),
@@ -141,7 +141,7 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
         return max((len(getattr(state, name)) for state in states), default=0)
 
     return {
-        "peer states": (len(states), limits.active_view_max),
+        "peer states": (len(states), limits.peers_max),
         # Until the next compaction, an adopted checkpoint's logs add to those that continue it.
         "logs": (len(mode.ledger.logs), 2 * logs_max),
         "ledger bytes": (mode.ledger.memory_bytes, limits.ledger_bytes_max + (1 << 20)),
@@ -151,6 +151,7 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
         "counts": (most("counts"), logs_max),
         "ahead": (most("ahead"), logs_max),
         "eager": (most("eager"), logs_max),
+        "forwarded": (most("forwarded"), logs_max),
         "announced": (most("announced"), logs_max),
         "to announce": (most("to_announce"), 0),
         "pruned": (most("pruned"), logs_max),

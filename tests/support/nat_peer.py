@@ -13,11 +13,11 @@ import json
 import sys
 from collections import Counter
 
-from p2pnode.config.addresses import CIRCUIT
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 from p2pnode.network.transport import TransportEvent
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp, Reachable
 from p2pnode.protocols.wire.identity import peer_from_text, peer_text
+from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.serialization import to_json
 from tests.support.transports import seed
 

@@ -45,7 +45,7 @@ class Loop(LedgerNode):
     plan: int = PLAN
     step_s: float = 1 / 8
     total: int | None = None
-    calls: Callable[[int], Iterable[ev.MeanCalled]] = lambda step: ()
+    calls: Callable[[int], Iterable[ev.MeanCalled | ev.DigestStated]] = lambda step: ()
     hangs_at: float = math.inf
     budget: float = math.inf
     trains: bool = True

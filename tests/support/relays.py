@@ -9,12 +9,12 @@ import trio
 from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
-from p2pnode.config.addresses import CIRCUIT
 from p2pnode.network.libp2p.host.host import connect
 from p2pnode.network.libp2p.services.relay_server import RelayLimits
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 from p2pnode.protocols.api.events import PeerUp
 from p2pnode.protocols.wire.identity import Identity
+from p2pnode.protocols.wire.messages import CIRCUIT
 from tests.support.transports import Node, seed
 from tests.support.waiting import COME_S
 

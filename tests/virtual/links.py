@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import io
+from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Self
 
 from p2pnode.network.admission import AdmissionCheck
-from p2pnode.network.transport import FetchResult, WeightsRequest
+from p2pnode.network.transport import FetchResult, TransportEvent, WeightsRequest
+from p2pnode.protocols.api.events import PeerUp
 from p2pnode.protocols.replication.messages import SignedBatches
 from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.link_failures import LinkFailure
 from p2pnode.storage import durable
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
@@ -68,24 +71,70 @@ class Socket:
         pass
 
 
+@dataclass(slots=True)
+class _Frame:
+    bytes_left: float
+    arrive: Callable[[], object]
+
+
 @dataclass(slots=True, kw_only=True)
 class Uplink:
-    """A machine's connection, whose frames to all peers share one queue.
+    """A machine's way out. As with TCP, its connections share it equally, and each is a queue.
 
     Attributes:
+        latency_s: Of each frame that it sends.
         update_factor: Frames with entries take this many times as long, as for a larger model.
+        relay: All frames from and to this machine also pass through that uplink.
     """
 
     address: str
     bytes_per_s: float = BYTES_PER_S
+    latency_s: float = LATENCY_S
     update_factor: float = 1.0
+    relay: Uplink | None = None
     is_down: bool = False
-    free_at: float = 0.0
     sent_bytes: float = 0.0
+    _queues: dict[object, deque[_Frame]] = field(default_factory=dict)
+    _served_at: float = 0.0
+    _timer: asyncio.TimerHandle | None = None
 
     @classmethod
     def of_machine(cls, index: int) -> Self:
         return cls(address=f"/ip4/203.0.113.{index + 1}/tcp/4001")
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._queues)
+
+    def send(self, connection: object, size: float, arrive: Callable[[], object]) -> None:
+        """Call `arrive` once `size` bytes have reached the other end of a connection."""
+        self.sent_bytes += size
+        self._serve()
+        self._queues.setdefault(connection, deque()).append(_Frame(size, arrive))
+        self._schedule()
+
+    def _serve(self) -> None:
+        loop = asyncio.get_running_loop()
+        share = (loop.time() - self._served_at) * self.bytes_per_s / max(1, len(self._queues))
+        self._served_at = loop.time()
+        for connection, queue in list(self._queues.items()):
+            queue[0].bytes_left -= share
+            if queue[0].bytes_left < 0.5:
+                loop.call_later(self.latency_s, queue.popleft().arrive)
+            if not queue:
+                del self._queues[connection]
+
+    def _schedule(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._queues:
+            least = min(queue[0].bytes_left for queue in self._queues.values())
+            delay_s = least * len(self._queues) / self.bytes_per_s
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._serve()
+        self._schedule()
 
 
 class DelayedTransport(MemoryTransport):
@@ -103,6 +152,16 @@ class DelayedTransport(MemoryTransport):
     def closed(self) -> bool:
         return self._uplink.is_down or super().closed
 
+    def _emit(self, event: TransportEvent) -> None:
+        if isinstance(event, PeerUp) and self._relay_to(event.peer):
+            event = replace(event, address=event.address + CIRCUIT)
+        super()._emit(event)
+
+    def _relay_to(self, peer: PeerId) -> Uplink | None:
+        other = self._links[peer].other.owner
+        assert isinstance(other, DelayedTransport)
+        return self._uplink.relay or other._uplink.relay
+
     def break_links(self) -> None:
         for end in list(self._links.values()):
             self._close_link(end, LinkFailure.CONNECTION_LOST, LinkFailure.CONNECTION_LOST)
@@ -116,7 +175,7 @@ class DelayedTransport(MemoryTransport):
         self._queue(peer, 1, partial(super().hangup, peer, reason))
 
     async def fetch_initial_weights(self, peer: PeerId, request: WeightsRequest) -> FetchResult:
-        await asyncio.sleep(2 * LATENCY_S)
+        await asyncio.sleep(2 * self._uplink.latency_s)
         offer = self._links[peer].other.owner.offer if peer in self._links else None
         if offer is None or offer.path is None or offer.run != request.run:
             return FetchResult.UNAVAILABLE
@@ -129,8 +188,10 @@ class DelayedTransport(MemoryTransport):
     def _queue(self, peer: PeerId, size: float, arrive: Callable[[], object]) -> None:
         if (end := self._links.get(peer)) is None:
             return
-        loop = asyncio.get_running_loop()
-        uplink = self._uplink
-        uplink.sent_bytes += size
-        uplink.free_at = max(uplink.free_at, loop.time()) + size / uplink.bytes_per_s
-        loop.call_at(uplink.free_at + LATENCY_S, lambda: end.up and arrive())
+
+        def deliver() -> None:
+            if end.up:
+                arrive()
+
+        relay = self._relay_to(peer)
+        self._uplink.send(end, size, partial(relay.send, end, size, deliver) if relay else deliver)

@@ -170,9 +170,9 @@ class LoopModel:
         self.unshared.restore(checkpoint)
         self.steps = steps
 
-    def load_statistics(self, pooled: PooledStatistics | None = None) -> None:
-        """Load these running statistics, or else the latest. This is a collective call."""
-        self.statistics.load(self._of_rank_zero(pooled or self.statistics.pooled))
+    def load_statistics(self) -> None:
+        """Load the latest running statistics. This is a collective call."""
+        self.statistics.load(self._of_rank_zero(self.statistics.pooled))
 
     def follow_statistics(self) -> None:
         """Freeze the running statistics once the swarm has. This is a collective call."""

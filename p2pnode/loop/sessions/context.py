@@ -11,7 +11,6 @@ from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.unshared import FrozenRecord
 from p2pnode.loop.host.validation import Evaluate
 from p2pnode.loop.outcome import Outcome, OutcomeReason
-from p2pnode.protocols.api.jobs import PooledStatistics
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import check_streamed
 from p2pnode.protocols.encoding.tensors import Model, Schema, State
@@ -30,14 +29,6 @@ class StartingPoint:
     weights: Model
     unshared: State
     notices: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class SharedCopy:
-    """The shared model at one moment."""
-
-    weights: Model
-    statistics: PooledStatistics
 
 
 class LatestCopy:

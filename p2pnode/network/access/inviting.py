@@ -10,7 +10,6 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.invitation import (
     LIFE_S,
     LIFE_S_MAX,
@@ -26,7 +25,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.policy import Access
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.members import USES_MAX
-from p2pnode.protocols.wire.messages import Contact
+from p2pnode.protocols.wire.messages import CIRCUIT, Contact
 from p2pnode.status.network import Reach
 from p2pnode.status.reach import address_host, address_reach, widest_reach
 

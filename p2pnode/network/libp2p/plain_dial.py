@@ -15,7 +15,7 @@ from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
-from p2pnode.config.addresses import CIRCUIT, is_on_public_network
+from p2pnode.config.addresses import is_on_public_network
 from p2pnode.network.admission import AdmissionCheck
 from p2pnode.network.libp2p.host.host import FAULTS, connect, disconnect, make_host, running
 from p2pnode.network.libp2p.host.tcp import SafeTCP
@@ -25,6 +25,7 @@ from p2pnode.network.libp2p.services.limited_circuits import PunchingDialer
 from p2pnode.network.libp2p.services.public_dht import PublicDht
 from p2pnode.network.libp2p.services.relay_client import RelayUnavailable, open_circuit
 from p2pnode.network.limits import TransportLimits
+from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.link_failures import LinkFailure
 
 PUBLIC_DIAL_S_MAX = 45.0  # For a lookup in the public network, and a hole punch.

@@ -30,6 +30,7 @@ from p2pnode.ipc.calls import (
     SaveProgress,
     ShareStatistics,
     StartNode,
+    StateDigest,
     StatisticsRecords,
     StopNode,
 )
@@ -51,6 +52,7 @@ from p2pnode.protocols.api.effects import (
 )
 from p2pnode.protocols.api.events import (
     Activity,
+    DigestStated,
     Finish,
     LoopAdvanced,
     MeanCalled,
@@ -149,9 +151,9 @@ class LoopNode(Node):
                 await self._setup_checked.wait()
                 self._check_not_refused()
             case CallMean(layout, weight, values):
-                self._mean = asyncio.get_running_loop().create_future()
-                self._driver.post_event(MeanCalled(layout, weight, values))
-                return await self._mean
+                return await self._call_members(MeanCalled(layout, weight, values))
+            case StateDigest(layout, digest):
+                return await self._call_members(DigestStated(layout, digest))
             case FinishUpdates(will_resume):
                 self._expects_peers = False
                 self._driver.post_event(Finish(will_resume))
@@ -218,6 +220,11 @@ class LoopNode(Node):
     def _hold(self, *, is_held: bool) -> None:
         self._is_held = is_held
         self._allow_steps()
+
+    async def _call_members(self, event: MeanCalled | DigestStated) -> MeanReturned:
+        self._mean = asyncio.get_running_loop().create_future()
+        self._driver.post_event(event)
+        return await self._mean
 
     async def _await_updates(self) -> None:
         entry = self._entry

@@ -14,7 +14,6 @@ from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from typing import Any
 
-from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.network.addresses import LOOPBACK
 from p2pnode.network.traffic import Traffic
@@ -29,11 +28,12 @@ from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.core.status import CoreStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
-from p2pnode.protocols.records.presence import LINKS_MAX, MemberReport
+from p2pnode.protocols.records.presence import MemberReport
 from p2pnode.protocols.records.setup_mode import SetupStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
-from p2pnode.protocols.wire.messages import RunNotice
+from p2pnode.protocols.wire.limits import NEIGHBORS_MAX
+from p2pnode.protocols.wire.messages import CIRCUIT, RunNotice
 from p2pnode.status.alert_rules import derive_alerts
 from p2pnode.status.holdup import find_holdup
 from p2pnode.status.network import AccessState
@@ -270,7 +270,7 @@ def _members(
         stride=strides.latest or None,
         dropped_rounds=strides.dropped_rounds,
         version=installed_version(),
-        links=tuple(active_peers[:LINKS_MAX]),
+        links=tuple(active_peers[:NEIGHBORS_MAX]),
         since=now,
     )
     others = reports_of(core)

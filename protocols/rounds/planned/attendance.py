@@ -23,7 +23,8 @@ from collections.abc import Collection, Container
 from dataclasses import dataclass, field, replace
 
 from p2pnode.protocols.api.model_state import Logs
-from p2pnode.protocols.rounds.planned.progress import RELEASES_MAX, ProgressRecord, Release, tag_of
+from p2pnode.protocols.records.store import tag_of
+from p2pnode.protocols.rounds.planned.progress import RELEASES_MAX, ProgressRecord, Release
 from p2pnode.protocols.rounds.planned.status import CRASH_LOOP_RESTARTS
 from p2pnode.protocols.rounds.planned.transit import Transit
 from p2pnode.protocols.wire.identity import PeerId

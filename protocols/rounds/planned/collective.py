@@ -1,4 +1,4 @@
-"""Carry out this member's calls of `mean`, by the rules in the module of that name.
+"""Carry out this member's collective calls, by the rules in the module `mean`.
 
 The calls travel in the members' progress records. Each method therefore takes this member's record,
 and returns it with its new `call`, `question` and `result`.
@@ -10,27 +10,26 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from p2pnode.protocols.api.effects import MeanReturned
-from p2pnode.protocols.api.events import MeanCalled
+from p2pnode.protocols.api.events import DigestStated, MeanCalled
 from p2pnode.protocols.api.phases import EndReason
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
+from p2pnode.protocols.records.store import TAG_BYTES, tag_of
 from p2pnode.protocols.rounds.planned import mean
 from p2pnode.protocols.rounds.planned.attendance import Attendance
 from p2pnode.protocols.rounds.planned.pace import Pacing
 from p2pnode.protocols.rounds.planned.progress import (
     CALL_ID_BYTES,
-    TAG_BYTES,
     Call,
     ProgressRecord,
     Question,
     Result,
-    tag_of,
 )
 from p2pnode.protocols.wire.identity import display_name
 
 
 class Collective:
-    """One member's side of the calls. Each call ends with one `MeanReturned`.
+    """One member's side of the calls. Each event of a call is answered by one `MeanReturned`.
 
     Attributes:
         log: The results so far.
@@ -47,9 +46,16 @@ class Collective:
         self._may_repeat = context.model.has_published
         self._questioned: Call | None = None  # The call that `ProgressRecord.question` is about.
         self._answered_calls: tuple[bytes, ...] = ()  # By the latest result.
+        self._has_asked_for_digest = False  # For the open call.
 
-    def begin(self, own: ProgressRecord, event: MeanCalled, turn: Turn) -> ProgressRecord:
-        """Make a call. If it may be a repetition, look for its result first."""
+    def begin(
+        self, own: ProgressRecord, event: MeanCalled | DigestStated, turn: Turn
+    ) -> ProgressRecord:
+        """Make a call, or complete the open one. Look for a repeated call's result first."""
+        if own.call and own.call[0].is_open and isinstance(event, DigestStated) and event.digest:
+            return replace(own, call=(replace(own.call[0], values=event.digest, is_open=False),))
+        own = replace(own, call=(), question=())  # The script may have abandoned a call.
+        self._has_asked_for_digest = False
         call = self.log.make_call(event, own, self._new_id())
         if own.is_finished or not self._may_repeat:
             return replace(own, call=(call,))
@@ -60,7 +66,9 @@ class Collective:
         question = Question(self._new_id(), call.layout, call.span, self._tag)
         return replace(own, question=(question,))
 
-    def recall(self, own: ProgressRecord, event: MeanCalled, steps: int, turn: Turn) -> None:
+    def recall(
+        self, own: ProgressRecord, event: MeanCalled | DigestStated, steps: int, turn: Turn
+    ) -> None:
         """Answer the call that a script makes after `steps`, although it has missed the end."""
         script = replace(own, steps=steps, end_reason=EndReason.NONE)
         call = self.log.make_call(event, script, self._new_id())
@@ -76,7 +84,8 @@ class Collective:
     ) -> ProgressRecord:
         """Take another caller's result, and withdraw an own result that all have received."""
         for call in own.call:
-            if (result := mean.find_result(call.id, call, received)) is not None:
+            result = mean.find_result(call.id, call, received)
+            if result is not None and not call.is_open and self._has_seen_callers(own, result):
                 own = self._return(own, result, turn)
         members = self._attendance.members
         online = [each for each in received if each.author in members]
@@ -84,7 +93,21 @@ class Collective:
         waiting = {call.id for each in online for call in each.call}
         waiting |= {question.id for each in online for question in each.question}
         needed = tuple(each for each in own.result if waiting.intersection(each.calls))
-        return replace(own, result=needed)
+        return own if needed == own.result else replace(own, result=needed)
+
+    def _has_seen_callers(self, own: ProgressRecord, result: Result) -> bool:
+        """Return False while a caller's record is older than its call.
+
+        Whoever leaves a call shows the result to those that it knows to wait in it. Any other would
+        see it in its next call, and decide without it.
+        """
+        tags = {call_id[:TAG_BYTES] for call_id in result.calls}
+        return not any(
+            tag_of(member.record.author) in tags
+            and not member.is_silent
+            and mean.is_before_call(member.record, own, result)
+            for member in self._attendance.expected
+        )
 
     def ask(
         self, own: ProgressRecord, received: Sequence[ProgressRecord], turn: Turn
@@ -116,9 +139,29 @@ class Collective:
             own = replace(own, call=())
             turn.add(self._repeated(own, mean.UNKNOWN))
         elif own.call and self._attendance.has_quorum and not self._pacing.awaited:
-            result = mean.decide([caller.call[0] for caller in self._pacing.callers()])
-            own = self._return(replace(own, result=(result,)), result, turn)
+            own = self._decide(own, turn)
         return own if own.result else self._answer_question(own)  # A record holds one result.
+
+    def _decide(self, own: ProgressRecord, turn: Turn) -> ProgressRecord:
+        calls = [caller.call[0] for caller in self._pacing.callers()]
+        if not own.call[0].is_open:
+            return self._return(own, mean.decide(calls), turn)
+        if not self._has_asked_for_digest:
+            self._has_asked_for_digest = True
+            turn.add(MeanReturned((), len(calls), is_unanimous=False, unmatched=(), is_open=True))
+        return own
+
+    def is_urgent(self, own: ProgressRecord, published: ProgressRecord) -> bool:
+        """Return True if a script waits for what this member's `published` record lacks."""
+        if (own.call or own.question) not in ((), published.call or published.question):
+            return True
+        if own.result in ((), published.result):
+            return False
+        [result] = own.result
+        has_shown_call = any(
+            each.id in result.calls and not each.is_open for each in published.call
+        )
+        return not (has_shown_call and result.callers == self._pacing.possible_callers)
 
     def _answer_question(self, own: ProgressRecord) -> ProgressRecord:
         for member in self._attendance.members.values():
@@ -149,7 +192,7 @@ class Collective:
         turn.add(returned)
         if not own.is_finished:
             self.log.add(own, own.call[0], result)
-        return replace(own, call=())
+        return replace(own, call=(), result=(result,))
 
     def _repeated(self, own: ProgressRecord, result: Result) -> MeanReturned:
         return MeanReturned(

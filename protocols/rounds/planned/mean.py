@@ -1,10 +1,14 @@
 """Match the members' calls of the collective `mean`, so that all get the same result.
 
 Calls are matched by their authors' positions, and not by counting them, so a restart shifts
-nothing. A call waits for every member that can still make a matching call. The caller with the
-lowest key then computes the result, which the others copy.
+nothing. A call waits for every member that can still make a matching call. If all members have
+called, each computes the same result by itself, so the last caller does not wait. Otherwise the
+caller with the lowest key computes it, and the others copy it.
 
 Two callers can decide differently only if they disagree on who is absent, as in a partition.
+
+The end of an epoch is such a call too, with a digest of the shared model in place of values. That
+model is known only once all members and their updates have arrived. Until then, the call is *open*.
 
 A member that has restarted may repeat calls. So it first looks for the result among its own past
 results, and then asks another member. Only if there is none, and it has caught up, does it call.
@@ -19,8 +23,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from hashlib import sha256
 
-from p2pnode.protocols.api.events import MeanCalled
+from p2pnode.protocols.api.events import DigestStated, MeanCalled
 from p2pnode.protocols.rounds.planned.progress import (
+    CALL_DIGEST_BYTES,
     CALLERS_MAX,
     EPSILON,
     LAYOUT_BYTES,
@@ -66,7 +71,9 @@ class CallLog:
         self._span = 1
         self._calls_at_step = Counter[str]()
 
-    def make_call(self, event: MeanCalled, own: ProgressRecord, call_id: bytes) -> Call:
+    def make_call(
+        self, event: MeanCalled | DigestStated, own: ProgressRecord, call_id: bytes
+    ) -> Call:
         """Return the next call of the member with this record."""
         if own.steps != self._last_steps:
             span_max = math.ceil(SPAN_MAX * own.plan)
@@ -76,13 +83,13 @@ class CallLog:
         self._calls_at_step[event.layout] += 1
         # Members may have made different calls before they finished.
         ordinal = 0 if own.is_finished else self._calls_at_step[event.layout]
-        return Call(
-            id=call_id,
-            layout=sha256(f"{ordinal} {event.layout}".encode()).digest()[:LAYOUT_BYTES],
-            span=self._span,
-            weight=pack_values([event.weight]),
-            values=pack_values(event.values),
-        )
+        layout = sha256(f"{ordinal} {event.layout}".encode()).digest()[:LAYOUT_BYTES]
+        if isinstance(event, MeanCalled):
+            weight = pack_values([event.weight])
+            return Call(call_id, layout, self._span, weight, pack_values(event.values))
+        digest = event.digest or bytes(CALL_DIGEST_BYTES)
+        no_weight = pack_values([0.0])
+        return Call(call_id, layout, self._span, no_weight, digest, is_open=not event.digest)
 
     def add(self, own: ProgressRecord, call: Call, result: Result) -> None:
         """Keep the result of a call."""
@@ -138,6 +145,13 @@ def may_still_call(own: ProgressRecord, other: ProgressRecord) -> bool:
     if other.call:
         return other.position < own.position - EPSILON
     return other.position < own.position + _span(own) - EPSILON
+
+
+def is_before_call(other: ProgressRecord, own: ProgressRecord, result: Result) -> bool:
+    """Return True if the record of a caller of `result` shows neither its call nor a later time."""
+    if result in other.result or any(call.id in result.calls for call in other.call):
+        return False
+    return other.position <= own.position + EPSILON and may_still_call(own, other)
 
 
 def find_result(call_id: bytes, call: Call, records: Iterable[ProgressRecord]) -> Result | None:

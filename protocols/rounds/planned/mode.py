@@ -16,6 +16,7 @@ from p2pnode.protocols.api.effects import PaceChanged
 from p2pnode.protocols.api.events import (
     Activity,
     ActivityChanged,
+    DigestStated,
     EndRun,
     Event,
     Finish,
@@ -29,23 +30,31 @@ from p2pnode.protocols.api.phases import Condition, EndReason, Phase, find_trans
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
-from p2pnode.protocols.records.store import NAME_BYTES_MAX, VERSION_MAX, RecordStore, RecordType
+from p2pnode.protocols.records.store import (
+    NAME_BYTES_MAX,
+    VERSION_MAX,
+    RecordStore,
+    RecordType,
+    tag_of,
+)
 from p2pnode.protocols.rounds.planned.attendance import EVALUATOR_PATIENCE_S, Attendance, Member
 from p2pnode.protocols.rounds.planned.collective import Collective
 from p2pnode.protocols.rounds.planned.mean import CallLog
 from p2pnode.protocols.rounds.planned.pace import Pacing, lead_max
 from p2pnode.protocols.rounds.planned.progress import (
     ACTIVITIES,
+    COPY_MS_MAX,
     POSITION_UNITS,
     START_MAX,
     ProgressRecord,
     convert_steps,
 )
+from p2pnode.protocols.rounds.planned.routes import choose_routes
 from p2pnode.protocols.rounds.planned.saved import SavedProgress, decode_progress, encode_progress
 from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus, Wait
 from p2pnode.protocols.wire.fields import RecordDecoder
 from p2pnode.protocols.wire.identity import PeerId, display_name, peer_text
-from p2pnode.protocols.wire.limits import PATIENCE_S, STEPS_MAX
+from p2pnode.protocols.wire.limits import NEIGHBORS_MAX, PATIENCE_S, STEPS_MAX
 from p2pnode.protocols.wire.messages import RECORD_AGE_S_MAX, RecordKind, truncate_text
 
 # A start's first record has a random number below this. Peers then notice that it differs from the
@@ -54,8 +63,11 @@ from p2pnode.protocols.wire.messages import RECORD_AGE_S_MAX, RecordKind, trunca
 FIRST_NUMBER_MAX = 1 << 24
 # A returned record may not be that run's last. A random gap avoids the number of a later record.
 RESTART_GAP_MAX = 1 << 12
-# Of all members together. Checking them takes a quarter of a link's `frames_per_s_max`.
-RECORDS_PER_S_MAX = 50.0
+# Records of all members together. Progress reports can't delay the calls, for which scripts wait.
+# Checking both takes three eighths of a link's `frames_per_s_max`.
+REPORTS_PER_S_MAX = 50.0
+CALLS_PER_S_MAX = 100.0
+CALL_BYTES = 1024  # A call or a result counts once more for this many bytes of values.
 BURST_S = 0.5  # Unused time counts toward later records, so that a series of calls is not delayed.
 RECORDS_PER_LEAD = 4  # So that nobody waits only because a record is stale.
 HEARTBEATS_PER_PATIENCE = 5
@@ -98,11 +110,31 @@ class ProgressSettings:
     is_successor: bool = False
 
 
+class _Allowance:
+    """Spaces a member's records, so that all members together keep to `per_s`."""
+
+    def __init__(self, per_s: float) -> None:
+        self.next_at = -math.inf
+        self._per_s = per_s
+
+    def spend(self, records: int, now: float) -> None:
+        self.next_at = max(self.next_at, now - BURST_S) + records / self._per_s
+
+
 class ProgressMode(RecordStore[ProgressRecord]):
     """Keeps the members of a planned run together."""
 
     events: frozenset[type] = frozenset(
-        {ActivityChanged, LoopAdvanced, StepsTaken, MeanCalled, Finish, Proceed, EndRun}
+        {
+            ActivityChanged,
+            LoopAdvanced,
+            StepsTaken,
+            MeanCalled,
+            DigestStated,
+            Finish,
+            Proceed,
+            EndRun,
+        }
     )
 
     def __init__(self, settings: ProgressSettings, context: ModeContext) -> None:
@@ -140,6 +172,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             self._model.pace = Pace(
                 plan=self._own.plan,
                 longest_plan=self._own.plan,
+                members=self._attendance.quorum,
                 steps_max=0,
                 end_reason=self._own.end_reason,
                 has_end=True,
@@ -149,7 +182,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._has_published = False  # An update, since this start.
         self._published = self._own  # Without its number.
         self._published_at = -math.inf
-        self._allowed_at = -math.inf
+        self._reports = _Allowance(REPORTS_PER_S_MAX)
+        self._calls = _Allowance(CALLS_PER_S_MAX)
         self._is_record_due = bool(settings.plan) or not settings.trains
         self._updated_at = context.now
         self._gives_up_at = math.inf
@@ -218,9 +252,9 @@ class ProgressMode(RecordStore[ProgressRecord]):
                 self._late_steps = min(steps, STEPS_MAX)
             case StepsTaken() if not own.is_frozen:
                 self._on_trained(event)
-            case MeanCalled() if own.end_reason is EndReason.MISSED:
+            case MeanCalled() | DigestStated() if own.end_reason is EndReason.MISSED:
                 self._collective.recall(own, event, self._late_steps, turn)
-            case MeanCalled():
+            case MeanCalled() | DigestStated():
                 self._own = self._collective.begin(own, event, turn)
             case Finish(will_resume=False):
                 reason = own.end_reason or EndReason.DONE
@@ -248,6 +282,13 @@ class ProgressMode(RecordStore[ProgressRecord]):
             self._attendance.on_published()
             self._has_published = True
             self._is_record_due |= own.is_stepping
+            self._route_next_fragment()
+
+    def _route_next_fragment(self) -> None:
+        online = [each.record for each in self._attendance.expected if not each.is_offline]
+        records = [*self.records_of(self._me), *online]
+        is_small = self._context.limits.is_mesh(self._model.pace.members)
+        self._model.routes = choose_routes(records if is_small else ()).get(self._me, {})
 
     def _follow_published(self, steps: int, published_steps: int) -> None:
         own = self._own
@@ -332,8 +373,9 @@ class ProgressMode(RecordStore[ProgressRecord]):
     @property
     def _record_at(self) -> float:
         if self._is_record_due:
-            return self._allowed_at
-        heartbeat_at = max(self._allowed_at, self._published_at + self._heartbeat_s)
+            is_urgent = self._collective.is_urgent(self._own, self._published)
+            return (self._calls if is_urgent else self._reports).next_at
+        heartbeat_at = max(self._reports.next_at, self._published_at + self._heartbeat_s)
         return heartbeat_at if self._has_end else math.inf
 
     @property
@@ -367,7 +409,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._announce(turn)
 
     def _take_stock(self, turn: Turn) -> None:
-        """Find out who is awaited, after the time, the updates and the results since last time."""
+        """Find out who is awaited, after the time and the updates since last time."""
         late_s = turn.now - self._updated_at - self._heartbeat_s
         if self._has_end and late_s > self._heartbeat_s:
             self._attendance.on_slept(late_s)
@@ -378,7 +420,6 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
         self._follow_creator(turn.now)
         self._follow_logs(turn.now)
-        self._own = self._collective.copy_result(self._own, self._received_records, turn)
         self._update_pacing(turn.now)
 
     def _revise(self, own: ProgressRecord, now: float) -> None:
@@ -441,7 +482,9 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     def _serve_calls(self, turn: Turn) -> None:
         """A question comes first, because it may turn into a call."""
-        self._revise(self._collective.ask(self._own, self._received_records, turn), turn.now)
+        received = self._received_records
+        self._revise(self._collective.ask(self._own, received, turn), turn.now)
+        self._revise(self._collective.copy_result(self._own, received, turn), turn.now)
         self._revise(self._collective.answer(self._own, turn), turn.now)
 
     # The phase
@@ -525,13 +568,13 @@ class ProgressMode(RecordStore[ProgressRecord]):
             end_reason=own.end_reason,
             plan=own.plan,
             longest_plan=pacing.longest_plan,
+            members=self._count_members() if pacing.longest_plan else 0,
             steps_max=self._steps_max,
             first_step=pacing.first_step,
             resume_step=pacing.resume_step,
             partners=tuple(sorted(pacing.partners)) if own.plan else (),
             absent=tuple(sorted(pacing.absent)) if own.plan else (),
             final_sources=tuple(member.record.author for member in pacing.final_sources),
-            awaits_updates=own.is_stepping and own.awaits_updates,
             has_quorum=self._attendance.has_quorum,
             has_end=bool(pacing.longest_plan) or self._is_ending,
         )
@@ -539,6 +582,9 @@ class ProgressMode(RecordStore[ProgressRecord]):
             self._is_outdated |= pace.has_end and not self._has_end
             self._model.pace = self._announced = pace
             turn.add(PaceChanged(pace))
+
+    def _count_members(self) -> int:
+        return max(self._attendance.quorum, 1 + len(self._attendance.expected))
 
     @property
     def _steps_max(self) -> float:
@@ -577,14 +623,26 @@ class ProgressMode(RecordStore[ProgressRecord]):
             number = int(self._context.randomness.random() * FIRST_NUMBER_MAX)
         if self._has_published and number < FIRST_NUMBER_MAX:
             number += FIRST_NUMBER_MAX
-        self.publish(replace(self._own, number=number), turn.now)
-        self._published = self._own
+        own = self._own
+        neighbors = tuple(sorted(map(tag_of, self._context.active)))[:NEIGHBORS_MAX]
+        copy_ms = min(COPY_MS_MAX, math.ceil(1000 * self._model.copy_s))
+        self.publish(replace(own, number=number, neighbors=neighbors, copy_ms=copy_ms), turn.now)
+        members = 1 + len(self._attendance.members)
+        if self._collective.is_urgent(own, self._published):
+            size = sum(len(call.values) for call in own.call)
+            size += sum(len(result.values) for result in own.result)
+            self._calls.spend(members * (1 + size // CALL_BYTES), turn.now)
+            self.push(turn)
+        else:
+            self._reports.spend(members, turn.now)
+        self._published = own
         self._published_at = turn.now
-        interval_s = (1 + len(self._attendance.members)) / RECORDS_PER_S_MAX
-        self._allowed_at = max(self._allowed_at, turn.now - BURST_S) + interval_s
         self._is_record_due = False
 
     # The other members' records
+
+    def has_reached(self, record: ProgressRecord, peer: PeerId) -> bool:
+        return record.author != self._me and tag_of(peer) in record.neighbors
 
     @property
     def _received_records(self) -> list[ProgressRecord]:

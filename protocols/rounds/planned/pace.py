@@ -22,9 +22,10 @@ import math
 from collections.abc import Container, Sequence
 from statistics import median_low, mode
 
+from p2pnode.protocols.records.store import tag_of
 from p2pnode.protocols.rounds.planned.attendance import Attendance, Member
 from p2pnode.protocols.rounds.planned.mean import is_match, may_still_call
-from p2pnode.protocols.rounds.planned.progress import EPSILON, ProgressRecord, tag_of
+from p2pnode.protocols.rounds.planned.progress import EPSILON, ProgressRecord
 from p2pnode.protocols.sparse.sync_interval import count_fragments, last_round_fraction
 from p2pnode.protocols.wire.identity import PeerId
 
@@ -212,13 +213,21 @@ class Pacing:
         callers = [record for record in records if record.plan and record.makes_calls]
         return sorted(callers, key=lambda record: (-record.position, record.author))
 
+    @property
+    def possible_callers(self) -> int:
+        """The number of members that take part in calls, including absent ones and this member."""
+        records = (member.record for member in self._attendance.members.values())
+        return 1 + sum(bool(record.plan) and record.makes_calls for record in records)
+
     def callers(self) -> list[ProgressRecord]:
         """Return the members that wait in this member's call, in the order of their keys."""
         others = [member.record for member in self._expected if is_match(self.own, member.record)]
         return sorted([self.own, *others], key=lambda record: record.author)
 
     def awaits_update_of(self, member: Member) -> bool:
-        """Return True if this member's next step waits for an update that is in transit."""
+        """Return True if this member's next step or its call waits for an update in transit."""
+        if any(call.is_open for call in self.own.call):
+            return member.transit.is_awaited
         are_stepping = self.own.is_stepping and member.record.is_stepping
         return are_stepping and self.own.steps >= self._transit_limit(member)
 
@@ -277,8 +286,15 @@ class Pacing:
             for member in self._expected
             if member.record.author not in callers and may_still_call(self.own, member.record)
         ]
-        if missing or callers[0] == self.own.author:
+        if missing:
             return self._unhindered(missing)
+        if self.own.call[0].is_open:
+            return list(filter(self.awaits_update_of, self._expected))
+        others = (member for member in self._expected if member.record.author in callers)
+        if loading := [member for member in others if member.record.call[0].is_open]:
+            return loading
+        if len(callers) == self.possible_callers or callers[0] == self.own.author:
+            return []
         return [self._attendance.members[callers[0]]]  # It decides.
 
     def _awaited_at_end(self) -> list[Member]:

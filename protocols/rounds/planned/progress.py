@@ -13,10 +13,10 @@ from typing import Annotated
 
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.phases import EndReason
-from p2pnode.protocols.records.store import NAME_BYTES_MAX, VERSION_MAX
+from p2pnode.protocols.records.store import NAME_BYTES_MAX, TAG_BYTES, VERSION_MAX
 from p2pnode.protocols.wire.fields import Cap, exactly
 from p2pnode.protocols.wire.identity import START_BYTES, PeerId
-from p2pnode.protocols.wire.limits import STEPS_MAX
+from p2pnode.protocols.wire.limits import NEIGHBORS_MAX, STEPS_MAX
 
 LEDGER_BYTES_MAX = 32
 # A record has room for one call, one result that lists a full roster, and the releases.
@@ -26,8 +26,9 @@ VALUE_BYTES = 8
 CALLERS_MAX = 256
 NON_FINITE_CALLS_MAX = 16
 CALL_ID_BYTES = 8
+CALL_DIGEST_BYTES = 16
+COPY_MS_MAX = (1 << 32) - 1
 LAYOUT_BYTES = 8
-TAG_BYTES = 4
 START_MAX = (1 << 32) - 1
 POSITION_UNITS = 1 << 40  # In a whole plan.
 ACTIVITIES = tuple(Activity)
@@ -42,11 +43,6 @@ Span = Annotated[int, Cap(STEPS_MAX, minimum=1)]
 Tag = Annotated[bytes, exactly(TAG_BYTES)]
 
 
-def tag_of(peer: PeerId) -> bytes:
-    """Return a member's short name in records."""
-    return peer[:TAG_BYTES]
-
-
 def convert_steps(steps: int, *, old_plan: int, plan: int) -> int:
     """Return the steps at the same position of another plan."""
     return min(STEPS_MAX, steps * plan // old_plan) if old_plan and plan else steps
@@ -54,13 +50,15 @@ def convert_steps(steps: int, *, old_plan: int, plan: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A call of the collective `mean`, in which its author waits.
+    """A collective call, such as `mean`, in which its author waits.
 
     Attributes:
         id: The author's tag, followed by random bytes.
         layout: Calls match only if this is equal.
         span: The author's steps since its previous call.
         weight: One value.
+        values: Or a digest, which has no weight.
+        is_open: True while its author has only arrived, and that digest is still to come.
     """
 
     id: CallId
@@ -68,6 +66,7 @@ class Call:
     span: Span
     weight: Annotated[bytes, exactly(VALUE_BYTES)]
     values: Values = field(repr=False)
+    is_open: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +134,8 @@ class ProgressRecord:
         entries: The number of entries that it has published there.
         awaits_updates: True if an update is in transit to it.
         is_successor: True if it has come with the checkpoint of a member that it replaces.
+        neighbors: The members to which it has sent this record, so that nobody else has to.
+        copy_ms: How long its uplink takes for one copy of an update, or 0; see `routes`.
     """
 
     author: PeerId
@@ -164,6 +165,8 @@ class ProgressRecord:
     entries: Steps = 0
     awaits_updates: bool = False
     is_successor: bool = False
+    neighbors: Annotated[tuple[Tag, ...], Cap(NEIGHBORS_MAX)] = ()
+    copy_ms: Annotated[int, Cap(COPY_MS_MAX)] = 0
 
     @property
     def slot(self) -> bytes:

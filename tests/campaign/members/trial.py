@@ -47,6 +47,7 @@ class Check(StrEnum):
     ACCUSED = "accused"
     RESUMED = "resumed"
     RESTS = "rests"
+    STALL = "stall"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

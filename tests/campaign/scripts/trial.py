@@ -10,7 +10,6 @@ import asyncio
 import math
 import shutil
 import tempfile
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -26,6 +25,7 @@ from tests.campaign.members.trial import Check, Outcome
 from tests.campaign.members.workload import held_out, make_task, sites_of
 from tests.campaign.scripts.plan import Fault, Kind, Plan, Resuming
 from tests.virtual.lab import Lab, Machine, run_lab
+from tests.virtual.stalls import StallWatch
 
 EPOCHS = 5
 RATE = 0.006
@@ -57,6 +57,7 @@ class Trial:
         self._steps = Counter[int]()
         self._replays: dict[int, tuple[float, int]] = {}  # Up to which step, and the own entries.
         self._validation_s: dict[int, float] = {}
+        self._watch = StallWatch()
 
     def run(self) -> Outcome:
         """Train, and apply all checks."""
@@ -76,6 +77,8 @@ class Trial:
             self._check_exit(machine)
         if lab.errors:
             self._failures[Check.ACCUSED] = f"a node logs: {lab.errors[0]}"
+        if self._watch.stalls:
+            self._failures[Check.STALL] = self._watch.stalls[0]
         return lab
 
     def _script(self, machine: Machine) -> p2pnode.Outcome:
@@ -116,10 +119,10 @@ class Trial:
                     loss.backward()
                     optimizer.step()
                     self._steps[index] = step + 1
-                    time.sleep(site.step_s)
+                    self._watch.work(site.step_s)
                     swarm.step(loss)
                 self._check_replay(index, swarm)
-                time.sleep(self._validation_s.pop(index, 1.0))
+                self._watch.work(self._validation_s.pop(index, 1.0))
                 swarm.mean(_accuracy(model, task.test_data))
                 if self.plan.resuming is Resuming.CHECKPOINT:
                     torch.save(
@@ -134,7 +137,8 @@ class Trial:
         await lab.start(self._script, members=self.plan.workload.size)
         try:
             async with asyncio.timeout(RUN_S_MAX):
-                await asyncio.gather(*(self._inflict(fault, lab) for fault in self.plan.faults))
+                faults = (self._inflict(fault, lab) for fault in self.plan.faults)
+                await asyncio.gather(self._watch.watch(lab), *faults)
                 await lab.finish()
         except TimeoutError:
             lines = [each.latest.printed[-1:] for each in lab.machines if each.latest.is_running]
@@ -144,6 +148,13 @@ class Trial:
         machine = lab.machines[fault.member]
         step = fault.position * self._sites[fault.member].plan
         await lab.until(lambda: self._steps[fault.member] >= step)
+        if fault.kind is Kind.REQUEUE:
+            await lab.until(lambda: not machine.latest.is_running)
+        with self._watch.fault():
+            await self._cause(fault, lab)
+
+    async def _cause(self, fault: Fault, lab: Lab) -> None:
+        machine = lab.machines[fault.member]
         match fault.kind:
             case Kind.VALIDATION:
                 self._validation_s[fault.member] = fault.seconds
@@ -165,7 +176,6 @@ class Trial:
                 await asyncio.sleep(fault.seconds)
                 machine.uplink.bytes_per_s = usual
             case Kind.REQUEUE:
-                await lab.until(lambda: not machine.latest.is_running)
                 machine.start()
 
     def _correct_rate(self, machine: Machine) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -14,7 +16,11 @@ from safetensors.torch import save
 from torch import nn
 
 import p2pnode
+from p2pnode.learning.files import stash
+from p2pnode.loop.planned import PlannedRun
+from p2pnode.loop.sessions.session import LoopSession
 from tests.virtual.lab import Lab, Machine, run_lab
+from tests.virtual.stalls import StallWatch
 
 pytestmark = pytest.mark.long
 
@@ -26,6 +32,7 @@ class Study:
     Attributes:
         plan: By default, the steps of all epochs.
         update_factor: See `Uplink`.
+        slow_bytes_per_s: The first member's uplink, if it differs.
         restarts_at: The step at which the last member is killed, and started again.
         files: What the members hold after each epoch.
     """
@@ -37,12 +44,14 @@ class Study:
     width: int = 32
     step_s: float = 0.2
     update_factor: float = 1.0
+    slow_bytes_per_s: float = 0.0
     restarts_at: int = 0
     config: dict[str, str] = field(default_factory=dict)
     after_epoch: Callable[[nn.Module], object] = lambda model: None
     before_step: Callable[[nn.Module, p2pnode.Swarm], object] = lambda model, swarm: None
     files: dict[int, set[bytes]] = field(default_factory=lambda: defaultdict(set))
     steps: int = 0
+    watch: StallWatch = field(default_factory=StallWatch)
 
     def script(self, machine: Machine) -> p2pnode.Outcome:
         model = nn.Sequential(nn.Linear(8, self.width), nn.Tanh(), nn.Linear(self.width, 1))
@@ -50,6 +59,8 @@ class Study:
         arguments = machine.join_arguments
         arguments["config"] |= self.config
         machine.uplink.update_factor = self.update_factor
+        if self.slow_bytes_per_s and not machine.index:
+            machine.uplink.bytes_per_s = self.slow_bytes_per_s
         plan = self.plan or self.epochs * self.epoch_steps
         with p2pnode.join(
             model, steps=plan, min_members=self.members, resume_step="run", **arguments
@@ -63,7 +74,7 @@ class Study:
                     optimizer.zero_grad()
                     loss.backward()
                     optimizer.step()
-                    time.sleep(self.step_s)
+                    self.watch.work(self.step_s)
                     swarm.step(loss)
                     self.steps = swarm.steps
                 self.files[epoch].add(save(model.state_dict()))
@@ -80,7 +91,7 @@ class Study:
                 await lab.until(lambda: self.steps >= self.restarts_at)
                 last.kill()
                 last.start()
-            await lab.finish(seconds)
+            await asyncio.gather(self.watch.watch(lab), lab.finish(seconds))
 
         torch.manual_seed(0)
         machines = run_lab(scenario, directory).machines
@@ -137,3 +148,105 @@ def test_updates_count_once_if_a_script_changes_a_weight_between_epochs(tmp_path
         before_step=measure,
     ).run(tmp_path)
     assert progress == pytest.approx([0.001] * 15, rel=0.01)
+
+
+def test_guests_that_join_together_are_linked_at_once_and_never_stall(tmp_path: Path) -> None:
+    peers = []
+
+    def count_peers(model: nn.Module, swarm: p2pnode.Swarm) -> None:
+        if swarm.steps == 5:
+            peers.append(swarm.status().peers)
+
+    study = Study(members=7, epoch_steps=10, update_factor=1000, before_step=count_peers)
+    study.run(tmp_path)
+    assert peers == [6] * 7
+    assert not study.watch.stalls
+
+
+@pytest.mark.parametrize("restarts_at", [0, 30])
+def test_others_pass_on_the_updates_of_a_slow_uplink(restarts_at: int, tmp_path: Path) -> None:
+    study = Study(
+        members=4,
+        epoch_steps=50,
+        width=15_000,
+        slow_bytes_per_s=30_000,
+        restarts_at=restarts_at,
+    )
+    slow, *others = study.run(tmp_path, seconds=200)
+    assert slow.uplink.sent_bytes < 0.6 * min(each.uplink.sent_bytes for each in others)
+
+
+def test_a_guest_that_dials_too_early_is_in_two_seconds_after_its_host(tmp_path: Path) -> None:
+    stepped_at = []
+    study = Study(epoch_steps=5, before_step=lambda *_: stepped_at.append(time.monotonic()))
+
+    async def scenario(lab: Lab) -> None:
+        [host] = await lab.start(study.script, members=1)
+        outage = asyncio.create_task(host.cut_off(20))
+        Machine(lab, study.script).start()
+        await outage
+        stepped_at.append(time.monotonic())
+        await lab.finish()
+
+    run_lab(scenario, tmp_path)
+    assert stepped_at[1] - stepped_at[0] < 2 + 0.8  # The rest is the join itself.
+
+
+def test_an_epoch_copies_the_model_once_and_the_end_writes_one_checkpoint(tmp_path: Path) -> None:
+    counts = []
+    study = Study(epochs=3, epoch_steps=5, width=3000)
+    study.after_epoch = lambda model: counts.append((copy.call_count, checkpoint.call_count))
+    with (
+        patch.object(stash, "_copy_to_memory", side_effect=stash._copy_to_memory) as copy,
+        patch.object(
+            LoopSession,
+            "_collect_checkpoint",
+            autospec=True,
+            side_effect=LoopSession._collect_checkpoint,
+        ) as checkpoint,
+    ):
+        study.run(tmp_path)
+    (first_copies, _), *_, (last_copies, saved) = counts
+    assert last_copies - first_copies == study.members * (study.epochs - 1)
+    assert checkpoint.call_count - saved == study.members
+
+
+def test_an_interrupted_wait_leaves_the_local_weights_in_the_model(tmp_path: Path) -> None:
+    def interrupt(model: nn.Module, swarm: p2pnode.Swarm) -> None:
+        if swarm.steps == 5:
+            local = save(model.state_dict())
+            with pytest.raises(KeyboardInterrupt), swarm.shared(wait=True):
+                pass
+            assert save(model.state_dict()) == local
+
+    def compare(run: PlannedRun, *arguments: object, **options: object) -> bool:
+        if run._loop.steps == 5:
+            raise KeyboardInterrupt
+        return usual(run, *arguments, **options)
+
+    usual = PlannedRun._compare_model
+    with patch.object(PlannedRun, "_compare_model", compare):
+        Study(epoch_steps=10, before_step=interrupt).run(tmp_path)
+
+
+def test_a_member_that_restarts_between_two_comparisons_takes_part_in_the_next(
+    tmp_path: Path,
+) -> None:
+    study = Study(epoch_steps=10, epochs=2)
+    differences = [bytes([number]) for number in range(8)]
+    describe = LoopSession.describe_sum
+
+    def differ(session: LoopSession) -> bytes:
+        return differences.pop() if differences else describe(session)
+
+    async def scenario(lab: Lab) -> None:
+        _, guest = await lab.start(study.script, members=2)
+        await lab.until(lambda: len(differences) <= 2)
+        guest.kill()
+        guest.start()
+        await lab.finish()
+
+    with patch.object(LoopSession, "describe_sum", differ):
+        machines = run_lab(scenario, tmp_path).machines
+    assert [len(files) for files in study.files.values()] == [1, 1]
+    assert not [line for line in printed(machines) if "warning" in line]

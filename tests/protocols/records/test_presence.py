@@ -14,7 +14,6 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import Strides
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.records.presence import (
-    LINKS_MAX,
     MemberReport,
     Presence,
     PresenceMode,
@@ -25,6 +24,7 @@ from p2pnode.protocols.records.presence import (
 from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.store import NAME_BYTES_MAX
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
+from p2pnode.protocols.wire.limits import NEIGHBORS_MAX
 from p2pnode.protocols.wire.messages import RecordKind, Records, RecordVersionVector, SignedRecord
 from p2pnode.protocols.wire.signatures import sign_record
 from p2pnode.simulations.environment.rules import DROP, PASS
@@ -88,7 +88,7 @@ def test_any_node_can_describe_the_swarm_for_a_few_bytes_a_second() -> None:
         assert set(seen) == {f"node {other}" for other in range(count)} - {f"node {number}"}
         for other in seen.values():
             assert set(other.links) <= {identity(index).peer for index in range(count)}
-            assert 0 < len(other.links) <= LINKS_MAX
+            assert 0 < len(other.links) <= NEIGHBORS_MAX
             assert swarm.now - other.since < 250
         if number != 3:
             assert (seen["node 3"].age, seen["node 3"].value, seen["node 3"].version) == (

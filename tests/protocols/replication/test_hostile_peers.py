@@ -18,6 +18,7 @@ from p2pnode.protocols.replication.messages import (
     COUNT_MAX,
     BatchesKind,
     BatchRequest,
+    Forward,
     LedgerCheckpointOffer,
     LedgerCheckpointRequest,
     LedgerSummary,
@@ -120,6 +121,9 @@ class Attackers:
                 )
             case 3:
                 return Prune(tuple(self.tag() for _ in range(1 + draw.randrange(5))))
+            case 7:
+                receivers = (identity(draw.randrange(8)).peer for _ in range(draw.randrange(5)))
+                return Forward(self.tag(), tuple(receivers))
             case 4:
                 fork = signed(100 + draw.randrange(5), 0, some_codes(48, draw.random()))
                 return push(fork)
@@ -359,3 +363,14 @@ def cpu_s(bench: Bench, message: Message) -> float:
     began = time.thread_time()
     bench.raw(2, data, after=1.0)
     return (time.thread_time() - began) / slowdown()
+
+
+def test_a_peer_learns_that_an_answer_was_truncated() -> None:
+    bench = bench_with(1, 2, scalars=SETTINGS)
+    for i in range(100):
+        bench.say(1, push(signed(9, 1024 * i, some_codes(1024, i))), after=0.03)
+    tag = bench.ledger.ledger.tag(log_of(9))
+    bench.say(2, BatchRequest(((tag, 0, COUNT_MAX),)))
+    assert bench.sent(SignedBatches, 2)[-1].kind is BatchesKind.FULL
+    [vector] = bench.sent(VersionVector, 2)
+    assert [(row.tag, row.count) for row in vector.rows] == [(tag, 1024 * 100)]

@@ -51,7 +51,7 @@ def test_a_new_message_is_one_declaration() -> None:
 @pytest.mark.usefixtures("own_messages")
 def test_message_type_numbers_are_unique() -> None:
     for taken in (Ping.TYPE, 0, 256):
-        with pytest.raises(TypeError, match="21 is free"):
+        with pytest.raises(TypeError, match="22 is free"):
 
             @message(taken)
             class Second(Message):

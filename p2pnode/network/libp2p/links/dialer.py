@@ -21,8 +21,8 @@ import trio
 from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.peer.id import ID
 
-from p2pnode.config.addresses import CIRCUIT
 from p2pnode.network.addresses import LOOPBACK
+from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.link_failures import LinkFailure
 
 CircuitDialer = Callable[[str, ID], Awaitable[SwarmConn]]  # Dials an address with /p2p-circuit.
@@ -30,7 +30,7 @@ CircuitDialer = Callable[[str, ID], Awaitable[SwarmConn]]  # Dials an address wi
 
 RELAY_STAGGER_FACTOR = 4
 # Delay before a failed address is dialed again, whichever peer is expected there.
-ADDRESS_BACKOFF_S = 5.0
+ADDRESS_BACKOFF_S = 1.0
 # If this many ports of one IP address are in backoff, all of its ports are.
 ADDRESS_PORTS_MAX = 8
 

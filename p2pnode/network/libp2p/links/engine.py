@@ -34,7 +34,6 @@ from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
-from p2pnode.config.addresses import CIRCUIT
 from p2pnode.errors import ConfigError
 from p2pnode.network.addresses import bind_error
 from p2pnode.network.admission import AdmissionCheck
@@ -70,6 +69,7 @@ from p2pnode.network.limits import TransportLimits
 from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.protocols.api.events import DialFailed, Frame, IdentityShared, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
+from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.link_failures import LinkFailure
 
 # Delay before a failed host is replaced: long enough not to spin, and short for a redial.

@@ -23,7 +23,7 @@ from libp2p.protocol_muxer.exceptions import MultiselectClientError
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage
 from multiaddr import Multiaddr
 
-from p2pnode.config.addresses import CIRCUIT, PUBLIC_NETWORK
+from p2pnode.config.addresses import PUBLIC_NETWORK
 from p2pnode.network.libp2p.host.host import (
     ANSWER_S_MAX,
     FAULTS,
@@ -40,6 +40,7 @@ from p2pnode.network.libp2p.services.relay_client import RelayClient, check_acce
 from p2pnode.network.libp2p.services.relay_server import AUTONAT, HOP
 from p2pnode.protocols.api.events import Reachable
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.link_failures import LinkFailure
 from p2pnode.status.network import NatMapping, NatStatus, ReachabilityState, RelayStatus
 

@@ -26,7 +26,6 @@ from libp2p.peer.id import ID
 from libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
 from multiaddr import Multiaddr
 
-from p2pnode.config.addresses import CIRCUIT
 from p2pnode.network.libp2p.host.host import (
     FAULTS,
     SafeHost,
@@ -59,6 +58,7 @@ from p2pnode.network.libp2p.services.relay_client import (
     share_port,
 )
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.link_failures import LinkFailure
 
 RELAY_STAGGER_S = 0.5  # Between attempts at two relays, which may both be outdated.

@@ -19,7 +19,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 
-import dns.asyncresolver
 import dns.exception
 import trio
 from libp2p.kad_dht.pb.kademlia_pb2 import Message
@@ -27,7 +26,6 @@ from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
-from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.multiaddr import endpoint, packed
 from p2pnode.config.public_network import DNSADDR, SERVER_ADDRESS
 from p2pnode.network.libp2p.host.host import (
@@ -48,6 +46,7 @@ from p2pnode.network.libp2p.services.dht_server import (
     decode_multiaddr,
 )
 from p2pnode.network.libp2p.services.relay_client import is_global
+from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.protocols.wire.quoting import quote
 
 CLOSEST = 10  # Servers that store a record. IPFS uses 20, but renews only once a day.
@@ -283,7 +282,9 @@ async def resolve_dnsaddr(address: str, depth: int = DNS_DEPTH_MAX) -> list[str]
     match = DNSADDR.fullmatch(address)
     if match is None or not depth:
         return []
-    answer = await dns.asyncresolver.resolve(f"_dnsaddr.{match['name']}", "TXT", lifetime=DNS_S_MAX)
+    from dns.asyncresolver import resolve  # Slow to import, and most nodes never need it.
+
+    answer = await resolve(f"_dnsaddr.{match['name']}", "TXT", lifetime=DNS_S_MAX)
     texts = (b"".join(record.strings).decode("ascii", "replace") for record in answer)
     entries = [
         text.removeprefix("dnsaddr=")

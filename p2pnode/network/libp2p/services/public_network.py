@@ -18,13 +18,14 @@ import trio
 from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.peer.id import ID
 
-from p2pnode.config.addresses import CIRCUIT, PUBLIC_NETWORK
+from p2pnode.config.addresses import PUBLIC_NETWORK
 from p2pnode.network.libp2p.host.rsa_handshake import is_hashed
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.services.autonat import RESERVATIONS_MAX, AutoNat
 from p2pnode.network.libp2p.services.limited_circuits import LimitedCircuits
 from p2pnode.network.libp2p.services.public_dht import PublicDht, Server
 from p2pnode.network.libp2p.services.relay_client import RelayUnavailable
+from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.network import PublicNetworkStatus
 
 # Minimum interval between lookups. go-libp2p accepts a connection from one IP address every 5 s.

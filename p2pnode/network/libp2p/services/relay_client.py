@@ -33,7 +33,6 @@ from libp2p.peer.id import ID
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, PeerId, Status, StopMessage
 from multiaddr import Multiaddr
 
-from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.multiaddr import endpoint
 from p2pnode.network.libp2p.host.host import (
     ANSWER_S_MAX,
@@ -50,6 +49,7 @@ from p2pnode.network.libp2p.host.host import (
 from p2pnode.network.libp2p.host.tcp import TCP_CONNECT_S_MAX, SafeTCP, is_proxied
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.services.relay_server import HOP, STOP
+from p2pnode.protocols.wire.messages import CIRCUIT
 
 # Together with outbound circuits, these can fill all of the core's links.
 INBOUND_CIRCUITS_MAX = 16

@@ -12,6 +12,7 @@ from p2pnode.network.libp2p.links.dialer import (
     happy_eyeballs,
 )
 from p2pnode.network.limits import TransportLimits
+from p2pnode.protocols.wire.limits import LAPTOP
 
 LIMITS = TransportLimits()
 HERE = "/ip4/192.0.2.7/tcp/4001"
@@ -132,3 +133,7 @@ def test_relayed_address_waits_longer_than_direct() -> None:
     assert attempts.began == {HERE: 0.0}
     attempts = Attempts({HERE: (4.0, "no answer in time"), RELAYED: (0.1, "")})
     assert attempts.run() == ("", 1.1)
+
+
+def test_the_backoff_does_not_delay_a_node_that_waits_for_its_first_peer() -> None:
+    assert LAPTOP.redial_alone_s_max / 2 >= ADDRESS_BACKOFF_S

@@ -19,8 +19,8 @@ from typing import Any
 
 import pytest
 
-from p2pnode.config.addresses import CIRCUIT
 from p2pnode.monitoring.client import ask
+from p2pnode.protocols.wire.messages import CIRCUIT
 from tests.support.nat_lab import CONE, PUBLIC, SYMMETRIC, Lab, Place, lab, why_not
 from tests.support.processes import P2PNODE_PLAIN, ROOT, environment
 from tests.support.waiting import COME_S, wait_for

@@ -9,10 +9,11 @@ from collections.abc import AsyncIterator
 import pytest
 from libp2p.network.connection.swarm_connection import SwarmConn
 
-from p2pnode.config.addresses import CIRCUIT, PUBLIC_NETWORK
+from p2pnode.config.addresses import PUBLIC_NETWORK
 from p2pnode.network.admission import OpenAdmission
 from p2pnode.network.libp2p.plain_dial import DialIdentity, dial_all
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.link_failures import LinkFailure
 from tests.support.processes import SOMEBODY
 from tests.support.relays import Relays

@@ -19,7 +19,6 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, PeerId, Status, S
 from libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
 from multiaddr import Multiaddr
 
-from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.rates import Rates
 from p2pnode.network.libp2p.host.host import (
     connect,
@@ -34,6 +33,7 @@ from p2pnode.network.libp2p.services.relay_client import REFUSALS
 from p2pnode.network.libp2p.services.relay_server import AUTONAT, HOP, STOP, RelayLimits
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
+from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.link_failures import LinkFailure
 from tests.support.relays import NOWHERE, Relays, ask, circuits, inner, link
 from tests.support.transports import seed

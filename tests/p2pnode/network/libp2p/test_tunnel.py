@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from p2pnode.config.addresses import CIRCUIT
 from p2pnode.network.libp2p.host.host import get_yamux
 from p2pnode.network.libp2p.host.tcp import is_proxied
 from p2pnode.network.libp2p.host.tunnel import ProxyFailure, ProxyFault, open_tunnel
 from p2pnode.network.proxy import Proxy
 from p2pnode.protocols.api.events import DialFailed, PeerUp
+from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.network import ReachabilityState
 from tests.support.hospital import (
     GATE,

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import random
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 import pytest
@@ -284,3 +286,23 @@ def test_calls_after_the_end_still_match() -> None:
         swarm.post(number, ev.MeanCalled("loss", 1.0, (value,)))
         swarm.run(1)
     assert means(loops[0]) == means(loops[1]) == [2.0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_no_member_is_overtaken_while_the_delays_of_links_vary(seed: int) -> None:
+    members = 3 + seed % 2
+    loops = [Loop(plan=20, calls=lambda step: [CALL] * 3) for _ in range(members)]
+    swarm = planned_swarm(loops, patience_s=math.inf)
+    transmit = swarm.transmit
+    arrivals = defaultdict[tuple[int, int], float](float)
+
+    def delay_in_order(sender: int, receiver: int, data: bytes) -> None:
+        draw = random.Random(f"{seed} {sender} {receiver} {int(swarm.now)}")
+        due = swarm.now + draw.choice([0, 0, 0.02, 0.1, 0.4])
+        arrivals[sender, receiver] = max(due, arrivals[sender, receiver] + 1e-6)
+        transmit(sender, receiver, data, arrivals[sender, receiver] - swarm.now)
+
+    swarm.transmit = delay_in_order
+    run_to_end(swarm)
+    assert [each.callers for loop in loops for each in results(loop)] == [members] * 60 * members

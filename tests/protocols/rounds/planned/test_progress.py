@@ -15,10 +15,11 @@ from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.api.phases import EndReason
 from p2pnode.protocols.core.core import Core
+from p2pnode.protocols.records.store import tag_of
 from p2pnode.protocols.rounds.planned.mean import pack_values
 from p2pnode.protocols.rounds.planned.mode import (
     BURST_S,
-    RECORDS_PER_S_MAX,
+    REPORTS_PER_S_MAX,
     ProgressMode,
     ProgressSettings,
 )
@@ -36,7 +37,6 @@ from p2pnode.protocols.rounds.planned.progress import (
     Question,
     Release,
     Result,
-    tag_of,
 )
 from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED, pack
@@ -158,7 +158,7 @@ def test_a_short_patience_keeps_a_large_swarm_within_the_rate_limit() -> None:
         bench.report(author)
     before = bench.record.number
     bench.wait(10)
-    assert 0 < members * (bench.record.number - before) <= (10 + BURST_S) * RECORDS_PER_S_MAX
+    assert 0 < members * (bench.record.number - before) <= (10 + BURST_S) * REPORTS_PER_S_MAX
 
 
 @pytest.mark.parametrize("honest", [0, 1], ids=["pair", "three"])
