@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 
-from benchmarks import BenchmarkError, claims, methods, open_ended, seconds, standard
+from benchmarks import BenchmarkError, claims, methods, open_ended, seconds, standard, waits
 from benchmarks.common.jobs import Measurement
 from benchmarks.common.records import Runs
 from benchmarks.rivals import report as rivals_report
@@ -17,6 +17,7 @@ RELEASE_MINUTES_MAX = 300  # On two cores.
 
 MEASUREMENTS = [
     *lists.MEASUREMENTS,
+    *waits.MEASUREMENTS,
     *claims.MEASUREMENTS,
     *methods.MEASUREMENTS,
     *open_ended.MEASUREMENTS,
@@ -31,6 +32,7 @@ MEASUREMENTS = [
 TABLES: dict[str, Callable[[Mapping[str, Runs]], str]] = {
     **dict.fromkeys(lists.LISTS, report.score_table),
     "real": report.cross_check_table,
+    "waits": waits.table,
     "claims": claims.table,
     "methods": methods.table,
     "open_ended": open_ended.table,

@@ -34,14 +34,17 @@ from benchmarks.common.network import BYTES_PER_MBIT
 from benchmarks.common.records import Record
 from benchmarks.workloads import baselines
 from benchmarks.workloads.machines import Machine, RealMachine, VirtualMachine
-from benchmarks.workloads.member import Clock, Member, Start
+from benchmarks.workloads.member import Clock, Member, Preempted, Start
 from benchmarks.workloads.recipe import member_seed
 from benchmarks.workloads.study import ScriptFailed, Study, calm
 from benchmarks.workloads.workload import Links, Workload
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.replication import congestion
 from p2pnode.protocols.replication.messages import BATCH_OVERHEAD_BYTES
+from p2pnode.protocols.replication.publisher import Publisher
 from p2pnode.protocols.sparse import code, sync_interval
 from tests.virtual.lab import Lab, run_lab
+from tests.virtual.links import Uplink
 
 WARNINGS = ("p2pnode: warning", "p2pnode: error")
 LOCAL_INVITATION = "this invitation works only"  # No machine here has a public address.
@@ -49,10 +52,6 @@ FLOAT16_BYTES = 2
 DIGITS = 4
 
 log = logging.getLogger(__name__)
-
-
-class Preempted(BaseException):
-    """Ends a script as a scheduler's signal would. That is no failure of the run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,29 +128,36 @@ class Launch:
     def _run_virtual(self, directory: Path, stack: ExitStack) -> Record:
         links = self._workload.links
         update_factor = self._imitate_size(links.parameters, stack) if links.parameters else 1.0
+        append = patch.object(Publisher, "append", autospec=True, side_effect=Publisher.append)
+        publications = stack.enter_context(append).call_args_list
         figures = {}
 
         async def scenario(lab: Lab) -> None:
             machines = [VirtualMachine(lab) for _ in self._plans]
-            for machine, mbit in zip(machines, cycle(links.mbit)):
-                machine.uplink.bytes_per_s = mbit * BYTES_PER_MBIT
-                machine.uplink.update_factor = update_factor
+            _connect([machine.uplink for machine in machines], links, update_factor)
             figures.update(await self._conduct(machines))
             figures["sent_mb"] = fmean(machine.uplink.sent_bytes for machine in machines) / 1e6
 
         run_lab(scenario, directory, seed=self._seed)
-        return figures
+        layout = code.SparseCode(self.parameters)
+        entries = sum(len(call.args[1]) for call in publications) / layout.entry_bytes
+        return figures | {"updates": entries / layout.slices / len(self._plans)}
 
     def _imitate_size(self, parameters: int, stack: ExitStack) -> float:
         """Give the model the fragments of a large one, and return how much larger those are."""
         large_bytes = code.SparseCode(parameters).update_bytes
-        fragments = sync_interval.FRAGMENTS_MAX
+        fragments = sync_interval.count_fragments(parameters, plan=0)
         stack.enter_context(patch.object(code, "SLICE", math.ceil(self.parameters / fragments)))
+        stack.enter_context(patch.object(sync_interval, "FRAGMENTS_MAX", fragments))
         stack.enter_context(patch.object(sync_interval, "FRAGMENT_PARAMETERS_MIN", 1))
         code.SparseCode.named.cache_clear()
         stack.callback(code.SparseCode.named.cache_clear)
         overhead = fragments * (BATCH_OVERHEAD_BYTES + code.HEADER_BYTES)
-        return large_bytes / (code.SparseCode(self.parameters).update_bytes + overhead)
+        factor = large_bytes / (code.SparseCode(self.parameters).update_bytes + overhead)
+        for name in ("INITIAL_WINDOW", "WINDOW_MIN", "WINDOW_MAX"):  # They count the small bytes.
+            window = math.ceil(getattr(congestion, name) / factor)
+            stack.enter_context(patch.object(congestion, name, window))
+        return factor
 
     async def _conduct(self, machines: Sequence[Machine]) -> Record:
         study = Study(machines, lambda *site: partial(self._run_script, *site), self._progress)
@@ -183,6 +189,7 @@ class Launch:
             "patience_s": workload.patience_s,
             "config": {**arguments["config"], **workload.config, "serve": start.serves},
         }
+        slowness = self._relative_step_durations()[index]
         member = Member(
             index=index,
             seed=member_seed(self._seed, index),
@@ -192,16 +199,18 @@ class Launch:
             validation=self.sites.validation[index] if self.sites.validation else None,
             arguments=arguments | settings,
             directory=directory,
-            clock=Clock(self._step_durations()[index]),
-            start=start,
+            clock=Clock(slowness * workload.step_s, slowness * workload.validation_s),
+            start=replace(start, stop_at=min(start.stop_at, workload.stop_at)),
             progress=self._progress,
+            closes=workload.stop_at == 1,
         )
         torch.manual_seed(member.seed)
         is_refused = False
         try:
             self._script.train(copy.deepcopy(self._initial_model), member)
         except Preempted:
-            return None
+            if member.closes:
+                return None
         except ConfigError as error:
             is_culprit = workload.has_culprit and index == len(self._plans) - 1
             is_refused = is_culprit and error.code is ErrorCode.SETUP_MISMATCH
@@ -211,10 +220,10 @@ class Launch:
             clock=member.clock, dropped_rounds=member.dropped_rounds, is_refused=is_refused
         )
 
-    def _step_durations(self) -> list[float]:
+    def _relative_step_durations(self) -> list[float]:
         slowness = list(islice(cycle(self._workload.slowness), len(self._plans)))
         slowest = np.argmax(np.multiply(self._plans, slowness))
-        return [self._workload.step_s * each / slowness[slowest] for each in slowness]
+        return [each / slowness[slowest] for each in slowness]
 
     def _score_files(self, machines: Sequence[Machine]) -> Record:
         models = []
@@ -238,6 +247,17 @@ class Launch:
             "worst_file": float(np.min([recipe.score(model, test) for model in models])),
             "loss": float(np.max([recipe.held_out_loss(model, test) for model in models])),
         }
+
+
+def _connect(uplinks: Sequence[Uplink], links: Links, update_factor: float) -> None:
+    latency_s = links.round_trip_s / 2
+    for uplink, mbit in zip(uplinks, cycle(links.mbit)):
+        uplink.bytes_per_s = mbit * BYTES_PER_MBIT
+        uplink.latency_s = latency_s
+        uplink.update_factor = update_factor
+    if links.relay_mbit:
+        bytes_per_s = links.relay_mbit * BYTES_PER_MBIT
+        uplinks[-1].relay = Uplink(address="", bytes_per_s=bytes_per_s, latency_s=latency_s)
 
 
 def time_figures(clocks: Sequence[Clock]) -> dict[str, float]:

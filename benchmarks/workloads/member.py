@@ -25,6 +25,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
+class Preempted(BaseException):
+    """Ends a script as a scheduler's signal would. That is no failure of the run."""
+
+
 class Clock:
     """Pads a member's steps, and separates its own time from the time in calls of p2pnode.
 
@@ -32,6 +36,7 @@ class Clock:
 
     Args:
         step_s: The least own time per step.
+        validation_s: The time that a validation takes in addition.
 
     Attributes:
         steps: Number of steps so far.
@@ -43,7 +48,7 @@ class Clock:
         closed_at: When the last timed call returned.
     """
 
-    def __init__(self, step_s: float) -> None:
+    def __init__(self, step_s: float, validation_s: float = 0.0) -> None:
         self.steps = 0
         self.own_s = 0.0
         self.joining_at = 0.0
@@ -51,6 +56,8 @@ class Clock:
         self.stepped_at = 0.0
         self.closed_at = 0.0
         self._step_s = step_s
+        self._validation_s = validation_s
+        self._padding_s = step_s  # Of the current step.
         self._step_began_at = 0.0  # Postponed by the timed calls since then.
 
     def timed(self, function: Callable[P, T]) -> Callable[P, T]:
@@ -86,9 +93,15 @@ class Clock:
                 setattr(callback, name, self.timed(getattr(callback, name)))
         return callback
 
+    def end_validation(self) -> None:
+        """Sleep for a validation, which counts toward the next step's own time."""
+        time.sleep(self._validation_s)
+        self._padding_s = self._step_s + self._validation_s
+
     def end_step(self) -> None:
         """Sleep for the rest of the step."""
-        time.sleep(max(0.0, self._step_began_at + self._step_s - time.monotonic()))
+        time.sleep(max(0.0, self._step_began_at + self._padding_s - time.monotonic()))
+        self._padding_s = self._step_s
         self.stepped_at = time.monotonic()
         self.steps += 1
         self.own_s += self.stepped_at - self._step_began_at
@@ -124,6 +137,7 @@ class Member:
         arguments: For `join` or a callback: where the node is, and how it finds the others.
         directory: For the script's own files.
         progress: The fraction of its plan that each site has reached. All processes share it.
+        closes: False if only a part of the run is measured, and so not its end.
         dropped_rounds: So far. Only plain loops count them.
     """
 
@@ -138,6 +152,7 @@ class Member:
     clock: Clock
     start: Start
     progress: MutableSequence[float]
+    closes: bool = True
     dropped_rounds: int = 0
 
     @property
@@ -168,4 +183,6 @@ class Member:
         """End a plain loop."""
         if self.clock.steps:
             self.dropped_rounds = swarm.status().strides.dropped_rounds
+        if not self.closes:
+            raise Preempted
         self.clock.timed(swarm.close)()

@@ -30,7 +30,7 @@ def score_table(results: Mapping[str, Runs]) -> str:
     rows = []
     for name, runs in results.items():
         title = f"`{name}`: {runs[0]['title']}"
-        remarks = "; ".join([*_shortfalls(runs), *_incidents(runs)])
+        remarks = "; ".join([*_shortfalls(runs), *incidents(runs)])
         rows.append([title, *_scores(runs), cell(runs, "total_ratio", digits=2), remarks])
         if changed := [run["new_data"] for run in runs if "new_data" in run]:
             title = f"`{name}`: the same files, **on the new data**"
@@ -45,7 +45,7 @@ def cross_check_table(results: Mapping[str, Runs]) -> str:
         for kind in ("real", "virtual"):
             runs = [pair[kind] for pair in pairs]
             times = (cell(runs, figure, digits) for figure, (_, digits) in TIMES.items())
-            remarks = "; ".join(_incidents(runs))
+            remarks = "; ".join(incidents(runs))
             rows.append([f"`{name}`, {kind}", cell(runs, "worst_file"), *times, remarks])
     headings = (heading for heading, _ in TIMES.values())
     return markdown(["workload", "worst file", *headings, "remarks"], rows)
@@ -62,7 +62,8 @@ def _shortfalls(runs: Runs) -> Iterator[str]:
             yield f"**below {SCORES[rival]}**"
 
 
-def _incidents(runs: Runs) -> Iterator[str]:
+def incidents(runs: Runs) -> Iterator[str]:
+    """Describe what has gone wrong in some runs."""
     totals = {
         "**runs with different files**": sum(run["models"] > 1 for run in runs),
         "warnings": sum(len(run["warnings"]) for run in runs),

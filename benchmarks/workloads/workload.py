@@ -19,15 +19,19 @@ FRAMEWORK_SCRIPTS = ("lightning_module", "hf_trainer")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Links:
-    """The sites' connections in virtual time. Round trips take 40 ms.
+    """The sites' connections in virtual time. Downloads are unlimited.
 
     Attributes:
         mbit: Each site's upload rate in Mbit/s, repeated as needed.
+        round_trip_s: Between any two machines.
         parameters: If positive, updates travel as those of a model of this size would.
+        relay_mbit: If positive, the last site is connected through a relay with this upload rate.
     """
 
     mbit: Sequence[float] = (20.0,)
+    round_trip_s: float = 0.04
     parameters: int = 0
+    relay_mbit: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +43,8 @@ class Workload:
         script: The module in `scripts` that all sites run.
         sites: Takes a seed.
         step_s: The duration of a step at the site that trains longest.
+        validation_s: The duration of a validation there.
+        stop_at: The fraction of their epochs after which all scripts are interrupted.
         slowness: The relative durations of the sites' steps, repeated as needed.
         story: Starts the scripts, and causes the faults.
         spare_members: `min_members` is the number of sites minus this.
@@ -60,6 +66,8 @@ class Workload:
     recipe: Recipe
     sites: Callable[[int], Sites]
     step_s: float = 0.05
+    validation_s: float = 0.0
+    stop_at: float = 1.0
     slowness: Sequence[float] = UNEQUAL_MACHINES
     links: Links = Links()
     story: Story = calm

@@ -11,8 +11,7 @@ from torch import nn
 from torch.optim import Adam
 
 from benchmarks.workloads import models, recipe, sites
-from benchmarks.workloads.launcher import Preempted
-from benchmarks.workloads.member import Member, Start
+from benchmarks.workloads.member import Member, Preempted, Start
 from benchmarks.workloads.recipe import Recipe
 from benchmarks.workloads.sites import Split
 from benchmarks.workloads.study import Study, calm, one_site, restart

@@ -31,6 +31,7 @@ def train(model: nn.Module, member: Member) -> None:
             model.train()
             for batch in member.clock.timed_epoch(swarm.epoch(loader)):
                 member.step(swarm, partial(train_step, batch))
+            member.clock.end_validation()
             score = mean(recipe.validate(model, validation), weight=len(validation[0]))
             if score > best:
                 best = score
