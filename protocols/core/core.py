@@ -243,7 +243,7 @@ class Core:
 
     @property
     def needs_peers(self) -> bool:
-        """True if discovery should hurry. The members of a small run learn of each other anyway."""
+        """True if the active view is below its usual minimum, so that discovery is urgent."""
         return len(self._membership.active) < self._limits.active_view_min
 
     def handle(self, event: Event, now: float) -> list[Effect]:
