@@ -168,6 +168,7 @@ class Trial:
                 await _reboot([machine], fault, self._halve_batches)
             case Kind.NEW_MACHINE:
                 await _reboot([machine], fault, lambda each: shutil.rmtree(each.directory / "node"))
+                await asyncio.sleep(PATIENCE_S - fault.seconds)  # Its predecessor is still awaited.
             case Kind.OUTAGE:
                 await machine.cut_off(fault.seconds)
             case Kind.SLOW_LINK:
