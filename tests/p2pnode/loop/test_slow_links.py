@@ -20,7 +20,7 @@ from p2pnode.learning.files import stash
 from p2pnode.loop.planned import PlannedRun
 from p2pnode.loop.sessions.session import LoopSession
 from tests.virtual.lab import Lab, Machine, run_lab
-from tests.virtual.stalls import StallWatch
+from tests.virtual.stalls import STALL_S_MAX, StallWatch
 
 pytestmark = pytest.mark.long
 
@@ -250,3 +250,13 @@ def test_a_member_that_restarts_between_two_comparisons_takes_part_in_the_next(
         machines = run_lab(scenario, tmp_path).machines
     assert [len(files) for files in study.files.values()] == [1, 1]
     assert not [line for line in printed(machines) if "warning" in line]
+
+
+def test_a_wait_of_all_members_on_idle_links_counts_as_a_stall(tmp_path: Path) -> None:
+    def wait(model: nn.Module, swarm: p2pnode.Swarm) -> None:
+        if swarm.steps == 2:
+            time.sleep(2 * STALL_S_MAX)
+
+    study = Study(epoch_steps=5, before_step=wait)
+    study.run(tmp_path)
+    assert len(study.watch.stalls) == 1
