@@ -43,7 +43,7 @@ class Condition(Enum):
     NOBODY_LEFT = "it waits for nobody, but nobody has finished"
     SOMEBODY_BACK = "a member has returned"
     RESTORED = "it has loaded the ledger that it froze before this start"
-    CONFIRMED = "the others have frozen that ledger too, or have given it up"
+    CONFIRMED = "its peers know that, and all have frozen that ledger too, or have given it up"
 
 
 class Transition(NamedTuple):

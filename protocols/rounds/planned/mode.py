@@ -25,6 +25,7 @@ from p2pnode.protocols.api.events import (
     Proceed,
     StepsTaken,
 )
+from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace, SetupCheck
 from p2pnode.protocols.api.phases import Condition, EndReason, Phase, find_transition
 from p2pnode.protocols.api.saved_state import SavedState
@@ -55,7 +56,14 @@ from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStat
 from p2pnode.protocols.wire.fields import RecordDecoder
 from p2pnode.protocols.wire.identity import PeerId, display_name, peer_text
 from p2pnode.protocols.wire.limits import NEIGHBORS_MAX, PATIENCE_S, STEPS_MAX
-from p2pnode.protocols.wire.messages import RECORD_AGE_S_MAX, RecordKind, truncate_text
+from p2pnode.protocols.wire.messages import (
+    RECORD_AGE_S_MAX,
+    Message,
+    Ping,
+    Pong,
+    RecordKind,
+    truncate_text,
+)
 
 # A start's first record has a random number below this. Peers then notice that it differs from the
 # last record of an earlier start, and return that record if its number is higher. After an update,
@@ -74,6 +82,7 @@ HEARTBEATS_PER_PATIENCE = 5
 HEARTBEAT_S_MIN = 0.4
 HEARTBEAT_S_MAX = 10.0
 LIFETIME_S = 1e10  # Records never expire, but only with a lifetime do they state their age.
+RECEIPT_TOKEN = (1 << 32) - 1  # Of the ping that follows a frozen record.
 
 PROGRESS = RecordType(
     kind=RecordKind.PROGRESS,
@@ -124,6 +133,7 @@ class _Allowance:
 class ProgressMode(RecordStore[ProgressRecord]):
     """Keeps the members of a planned run together."""
 
+    messages: frozenset[type] = RecordStore.messages | {Pong}
     events: frozenset[type] = frozenset(
         {
             ActivityChanged,
@@ -161,6 +171,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._phase = Phase.TRAINING
         self._final_ledger = b""  # If it has been frozen before this start.
         self._final_members: tuple[MemberProgress, ...] = ()  # Once the run is over.
+        self._receipts: set[PeerId] = set()  # The peers that have received its frozen record.
+        self._receipts_until = math.inf
         saved = decode_progress(context.saved.progress, context.scope, context.limits)
         for record in saved.records:
             self._restore(record)
@@ -310,6 +322,21 @@ class ProgressMode(RecordStore[ProgressRecord]):
             releases=tuple(self._attendance.releasing(own, pacing.awaited, pacing.position)),
             waives_newcomers=own.waives_newcomers or self._attendance.lacks_newcomers,
         )
+
+    def on_message(self, link: Link, message: Message, turn: Turn) -> None:
+        if not isinstance(message, Pong):
+            super().on_message(link, message, turn)
+        elif message.token == RECEIPT_TOKEN and self._phase is Phase.FROZEN:
+            self._receipts.add(link.peer)
+            self._is_outdated = True
+
+    def peer_active(self, link: Link, turn: Turn) -> None:
+        super().peer_active(link, turn)
+        self._is_record_due |= self._phase is Phase.FROZEN
+
+    def peer_lost(self, peer: PeerId, turn: Turn) -> None:
+        super().peer_lost(peer, turn)
+        self._is_outdated |= self._phase is Phase.FROZEN
 
     def on_received(self, record: ProgressRecord, turn: Turn) -> None:
         if record.author == self._me:
@@ -528,7 +555,13 @@ class ProgressMode(RecordStore[ProgressRecord]):
             case Condition.SOMEBODY_BACK:
                 return not self._holds(Condition.NOBODY_LEFT, now=now)
             case Condition.CONFIRMED:
-                return not self._pacing.awaited
+                is_delivered = not self._lacking_receipts or now >= self._receipts_until
+                return is_delivered and not self._pacing.awaited
+
+    @property
+    def _lacking_receipts(self) -> list[PeerId]:
+        """A member that left before a slow link has carried its record would be waited for."""
+        return [peer for peer in self._context.active if peer not in self._receipts]
 
     @property
     def _is_restored(self) -> bool:
@@ -635,9 +668,17 @@ class ProgressMode(RecordStore[ProgressRecord]):
             self.push(turn)
         else:
             self._reports.spend(members, turn.now)
+        if self._phase is Phase.FROZEN and not own.has_left:
+            self._request_receipts(turn)
         self._published = own
         self._published_at = turn.now
         self._is_record_due = False
+
+    def _request_receipts(self, turn: Turn) -> None:
+        self._receipts_until = min(self._receipts_until, turn.now + self._settings.patience_s)
+        self.push(turn)
+        for peer in self._lacking_receipts:
+            turn.send(peer, Ping(RECEIPT_TOKEN))
 
     # The other members' records
 

@@ -260,3 +260,8 @@ def test_a_wait_of_all_members_on_idle_links_counts_as_a_stall(tmp_path: Path) -
     study = Study(epoch_steps=5, before_step=wait)
     study.run(tmp_path)
     assert len(study.watch.stalls) == 1
+
+
+def test_nobody_waits_for_the_last_record_of_a_slow_uplink(tmp_path: Path) -> None:
+    study = Study(members=4, epoch_steps=5, step_s=1.0, slow_bytes_per_s=1500)
+    assert not [line for line in printed(study.run(tmp_path)) if "absent" in line]
