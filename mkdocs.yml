@@ -67,6 +67,7 @@ nav:
       - docs/how-to/agreements.md
       - docs/how-to/training-loops.md
       - docs/how-to/runs.md
+      - docs/how-to/unequal-sites.md
       - docs/how-to/models.md
       - docs/how-to/tables.md
       - docs/how-to/daemon.md

@@ -32,6 +32,36 @@ PRIVATE_DECISIONS = (
 )
 
 
+class TrainerClipping:
+    """The attribute in which a trainer's settings hold the norm at which it clips gradients.
+
+    While a callback has taken it over, the settings keep the norm under another name. The `Trainer`
+    tells no callback of an exception, so the next callback may have to restore it.
+    """
+
+    _KEPT = "_p2pnode_max_grad_norm"
+
+    def __init__(self, settings: object, attribute: str) -> None:
+        self._settings = settings
+        self._attribute = attribute
+
+    @property
+    def max_norm(self) -> float | None:
+        """None if the trainer does not clip."""
+        return getattr(self._settings, self._attribute) or None
+
+    def take_over(self) -> None:
+        """Keep the trainer from clipping."""
+        if (max_norm := self.max_norm) is not None:
+            setattr(self._settings, self._KEPT, max_norm)
+            setattr(self._settings, self._attribute, 0.0)
+
+    def give_back(self) -> None:
+        """Undo `take_over`, if that was called."""
+        if (max_norm := vars(self._settings).pop(self._KEPT, None)) is not None:
+            setattr(self._settings, self._attribute, max_norm)
+
+
 class LoopCallback:
     """The arguments and attributes of the Hugging Face and Lightning `SwarmCallback` classes.
 
@@ -46,6 +76,9 @@ class LoopCallback:
         patience_s: Seconds to wait for a member that has failed, if a quorum remains.
         continue_finished: Whether to train further after a run that you have finished.
         samples: Number of local training samples. Defaults to the length of the training data.
+        share_gradients: Whether every step uses the members' mean gradient. **A gradient can reveal
+            the samples of its batch.** All members must pass it, and plan the same steps. The
+            callback then takes over the trainer's clipping, and clips that mean.
         invitation: An invitation from a member. Defaults to `$P2PNODE_JOIN`.
         data_dir: Directory for the node's keys, checkpoints and log. Each node needs its own.
         config: Node settings, with the same keys as `config.toml`.
@@ -69,6 +102,7 @@ class LoopCallback:
         patience_s: float | None = None,
         continue_finished: bool = False,
         samples: int | None = None,
+        share_gradients: bool = False,
         invitation: str | None = None,
         data_dir: str | Path | None = None,
         config: Mapping[str, object] | None = None,
@@ -79,6 +113,7 @@ class LoopCallback:
         self._plan = steps
         self._decides_jointly = False
         self._samples = samples
+        self._shares_gradients = share_gradients
         self._join_swarm = partial(
             join,
             swarm=swarm,
@@ -86,6 +121,7 @@ class LoopCallback:
             min_members=min_members,
             patience_s=patience_s,
             continue_finished=continue_finished,
+            share_gradients=share_gradients,
             invitation=invitation,
             data_dir=data_dir,
             config=config,
@@ -97,7 +133,14 @@ class LoopCallback:
         self.outcome: Outcome | None = None
 
     def _join(
-        self, model: nn.Module, loader: Any, *, steps: int, steps_taken: int, decides: bool
+        self,
+        model: nn.Module,
+        loader: Any,
+        *,
+        steps: int,
+        steps_taken: int,
+        decides: bool,
+        clipping: TrainerClipping,
     ) -> Swarm:
         """Join the swarm.
 
@@ -107,6 +150,7 @@ class LoopCallback:
             steps: The trainer's number of steps, or 0 if that is unknown or unlimited.
             steps_taken: Those before the checkpoint from which it resumes, if any.
             decides: Whether it stops, lowers its rate or selects a checkpoint by a metric.
+            clipping: The trainer's.
 
         Raises:
             ConfigError: Neither the trainer nor the user has stated the number of steps.
@@ -124,11 +168,13 @@ class LoopCallback:
         self._decides_jointly = decides and plan != math.inf
         if decides and not self._decides_jointly:
             notify(OWN_DECISIONS)
+        clipping.give_back()  # An exception may have ended the last run.
         self.swarm = self._join_swarm(
             model,
             steps=plan,
             samples=self._samples or count_samples(loader),
             resume_step=steps_taken or None,
+            max_grad_norm=clipping.max_norm if self._shares_gradients else None,
         )
         self.swarm.hooks.attach()
         if self._decides_jointly and self.swarm.hooks.are_all_private():

@@ -13,8 +13,9 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from p2pnode.integrations.callback import LoopCallback, count_samples
+from p2pnode.integrations.callback import LoopCallback, TrainerClipping, count_samples
 from p2pnode.integrations.schedule import Schedule
+from p2pnode.loop.gradients import refuse
 from p2pnode.notices import notify
 
 try:
@@ -59,6 +60,11 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join the swarm. A fit that resumes from `ckpt_path` returns to its last run."""
+        clips_values = trainer.gradient_clip_val and trainer.gradient_clip_algorithm == "value"
+        if self._shares_gradients and clips_values:
+            raise refuse(
+                "clips the members' mean by its norm", 'use gradient_clip_algorithm="norm"'
+            )
         self._steps = trainer.global_step
         estimate = trainer.estimated_stepping_batches
         steps = estimate if 0 < estimate < math.inf else 0
@@ -70,6 +76,7 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
                 # Unlike `global_step`, this counts a batch once, however many optimizers it has.
                 steps_taken=trainer.fit_loop.epoch_loop._batches_that_stepped,
                 decides=bool(_monitored(trainer)),
+                clipping=_clipping_of(trainer),
             )
         swarm.hooks.call_while_waiting(partial(_exit_after_sigterm, trainer))
         steps = steps or swarm.hooks.plan
@@ -80,6 +87,8 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         setting = "val_check_interval" if schedule.evaluations else "max_steps"
         self._check_same_schedule(schedule, setting=setting, hints=SCHEDULE_HINTS)
         _warn_of_local_averages(trainer, steps)
+        if self._shares_gradients:
+            _clipping_of(trainer).take_over()
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
@@ -154,6 +163,7 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the swarm with the final model. Other callbacks may still load their own."""
         if self.swarm is not None:
+            _clipping_of(trainer).give_back()
             self.outcome = self.swarm.close()
             self.swarm = None
 
@@ -162,6 +172,7 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
     ) -> None:
         """Leave the swarm with the local weights. Other ranks may be at a different step."""
         if self.swarm is not None:
+            _clipping_of(trainer).give_back()
             self.swarm.__exit__(type(exception), exception, exception.__traceback__)
             self.outcome = self.swarm.outcome
             self.swarm = None
@@ -181,6 +192,10 @@ def _thawing(trainer: Trainer, module: LightningModule) -> Iterator[None]:
     finally:
         for parameter in frozen:
             parameter.requires_grad_(False)
+
+
+def _clipping_of(trainer: Trainer) -> TrainerClipping:
+    return TrainerClipping(trainer, "gradient_clip_val")
 
 
 def _meets_after_epochs(trainer: Trainer) -> bool:

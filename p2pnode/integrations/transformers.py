@@ -15,13 +15,14 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from p2pnode.integrations.callback import LoopCallback, count_samples
+from p2pnode.integrations.callback import LoopCallback, TrainerClipping, count_samples
 from p2pnode.integrations.schedule import Schedule
 
+BY_STEPS_HINT = "use the same max_steps and eval_steps at all sites, and evaluate and save by steps"
 SCHEDULE_HINTS = (
     'use the same num_train_epochs at all sites, with eval_strategy and save_strategy "epoch", '
     "and no max_steps",
-    "or use the same max_steps and eval_steps at all sites, and evaluate and save by steps",
+    f"or {BY_STEPS_HINT}",
 )
 
 
@@ -82,6 +83,7 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
             steps=state.max_steps,
             steps_taken=state.global_step,
             decides=args.metric_for_best_model is not None and args.eval_strategy != "no",
+            clipping=_clipping_of(args),
         )
         decides_by_steps = self._decides_jointly and args.eval_strategy == "steps"
         decides_by_epochs = self._decides_jointly and not decides_by_steps
@@ -91,7 +93,7 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
             self._check_same_schedule(
                 self._step_schedule(state, epochs) if decides_by_steps else Schedule(epochs=epochs),
                 setting="eval_steps" if decides_by_steps else "max_steps",
-                hints=SCHEDULE_HINTS,
+                hints=[BY_STEPS_HINT] if self._shares_gradients else SCHEDULE_HINTS,
             )
         self._loss_hook = _LossHook()
         self._hook_handle = model.register_forward_hook(self._loss_hook)
@@ -117,6 +119,7 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Exchange updates, and load the shared weights if the trainer evaluates or saves next."""
+        _clipping_of(args).give_back()  # A checkpoint holds the arguments.
         if self.swarm is not None:
             self.swarm.step(self._loss_hook.loss)
             if self._decides_jointly and args.eval_strategy == "steps":
@@ -172,7 +175,13 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         """Continue training with the local weights."""
         self._release_shared()
 
-    on_step_begin = on_epoch_begin
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Like `on_epoch_begin`. With shared gradients, this step's own must not be clipped."""
+        self._release_shared()
+        if self._shares_gradients:
+            _clipping_of(args).take_over()
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -182,6 +191,10 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
             self._remove_hook()
             self.outcome = self.swarm.close()
             self.swarm = None
+
+
+def _clipping_of(args: TrainingArguments) -> TrainerClipping:
+    return TrainerClipping(args, "max_grad_norm")
 
 
 def _count_epochs(args: TrainingArguments, state: TrainerState, loader: Any) -> float:

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 from p2pnode.config.config import Config
 from p2pnode.ipc.messages import Evaluation
-from p2pnode.protocols.api.effects import MeanReturned, PaceChanged, TermsChanged
+from p2pnode.protocols.api.effects import GradientsGathered, MeanReturned, PaceChanged, TermsChanged
 from p2pnode.protocols.api.jobs import Request, StepsTaken, Terms
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.records.statistics import Statistics
@@ -20,6 +20,7 @@ from p2pnode.protocols.records.statistics_mode import MemberRecord
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.status.node import NodeStatus
 from p2pnode.status.progress import SwarmProgress
+from p2pnode.storage.gradient_terms import GradientTerms
 from p2pnode.storage.runs import Run
 
 
@@ -54,6 +55,7 @@ class StartNode(Request[NodeStarted]):
         continue_finished: See `join`, also for `resume_step`, `min_members` and `timeout_s`.
         is_next_trial: True if the script has caught an error, and comes with a new model.
         covers_plan: False if the remaining privacy budget can't cover the plan from step 0.
+        gradient_terms: None unless the script has asked to share gradients of `gradient_bytes`.
     """
 
     config: Config
@@ -65,6 +67,8 @@ class StartNode(Request[NodeStarted]):
     covers_plan: bool = True
     min_members: int = 1
     timeout_s: float = math.inf
+    gradient_terms: GradientTerms | None = None
+    gradient_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +131,15 @@ class StateDigest(Request[MeanReturned]):
 
     layout: str
     digest: bytes = b""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShareGradient(Request[GradientsGathered]):
+    """Report the step count, and wait for the members' next gradients; see `GradientComputed`."""
+
+    step: int
+    data: bytes
+    compute_ms: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,6 +225,7 @@ CALLS: tuple[type[Request[Any]], ...] = (
     CheckSetup,
     CallMean,
     StateDigest,
+    ShareGradient,
     FinishUpdates,
     SaveCheckpoint,
     SaveProgress,

@@ -12,10 +12,11 @@ from typing import Any, Literal
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.learning.sharing import Share
 from p2pnode.loop.host.validation import Evaluate
 from p2pnode.loop.joining import TIMEOUT_S
+from p2pnode.storage.gradient_terms import GradientTerms
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,6 +25,7 @@ class Arguments:
 
     Attributes:
         plan_settings: The node's settings that follow from `steps` and `patience_s`.
+        gradient_terms: None unless `share_gradients` is set.
         is_next_trial: See `StartNode`.
     """
 
@@ -42,6 +44,7 @@ class Arguments:
     share: Share
     timeout_s: float
     is_quiet: bool
+    gradient_terms: GradientTerms | None = None
     is_next_trial: bool = False
 
     @property
@@ -152,9 +155,48 @@ def parse_plan(steps: float, patience_s: float | None, config: dict[str, object]
     return settings
 
 
+def parse_gradient_terms(
+    share_gradients: object, max_grad_norm: Any, *, plan: int, samples: int
+) -> GradientTerms | None:
+    """Return None unless `share_gradients` is set. `plan` is 0 unless the member trains by one."""
+    if not isinstance(share_gradients, bool):  # A string such as "false" must not turn it on.
+        raise _wrong_type("share_gradients", "True or False", share_gradients)
+    if max_grad_norm is not None and not share_gradients:
+        raise ConfigError(
+            "max_grad_norm has an effect only with share_gradients=True; clip in your loop instead",
+            code=ErrorCode.UNUSED_SETTING,
+            subject="max_grad_norm",
+        )
+    if not share_gradients:
+        return None
+    if max_grad_norm is not None and not (
+        _is_number(max_grad_norm) and 0 < max_grad_norm < math.inf
+    ):
+        raise ConfigError(
+            f"max_grad_norm must be a positive number or None, got {max_grad_norm!r:.40}",
+            code=ErrorCode.INVALID_VALUE,
+            subject="max_grad_norm",
+        )
+    if not plan:
+        line = "share_gradients=True is only for members that train in a planned run"
+        hint = "pass the same number as steps= at all sites"
+    elif not samples:
+        line = "share_gradients=True needs the number of this member's samples, as its weight"
+        hint = "pass samples=len(dataset), without counting repetitions"
+    else:
+        norm = None if max_grad_norm is None else float(max_grad_norm)
+        return GradientTerms(steps=plan, max_grad_norm=norm)
+    raise ConfigError(
+        with_hints(line, hint), code=ErrorCode.CONFLICTING_SETTINGS, subject="share_gradients"
+    )
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, Real) and not isinstance(value, bool)
+
+
 def _is_count(value: Any) -> bool:
-    is_number = isinstance(value, Real) and not isinstance(value, bool)
-    return is_number and float(value).is_integer() and value >= 0
+    return _is_number(value) and float(value).is_integer() and value >= 0
 
 
 def _is_names(value: object) -> bool:

@@ -13,7 +13,9 @@ from enum import Enum, auto
 
 from p2pnode.errors import ConfigError, ErrorCode, NotRunning, with_hints
 from p2pnode.ipc.calls import NodeStarted, SaveProgress
+from p2pnode.learning.gradients import GradientCode
 from p2pnode.loop.arguments import Arguments
+from p2pnode.loop.gradients import GradientHook
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.load_watch import LoadWatch
 from p2pnode.loop.node_process import NodeProcess
@@ -56,6 +58,7 @@ class Member:
         is_resumed: See `Swarm.is_resumed`.
         is_private: True if the model is trained with a privacy budget.
         frozen_copies: The frozen parameters that began as copies of trained ones.
+        gradient_code: None unless the member shares gradients, like `gradients`.
         planned: None unless the member has a plan.
         setup: None unless the member trains.
         is_unsaved: True while `save_progress` fails.
@@ -73,6 +76,8 @@ class Member:
     is_resumed: bool
     is_private: bool
     frozen_copies: frozenset[str]
+    gradient_code: GradientCode | None = None
+    gradients: GradientHook | None = None
     planned: PlannedRun | None = None
     setup: SetupWatch | None = None
     state: State = State.TRAINING
@@ -168,6 +173,14 @@ class Member:
         self.loads.accept()
         if plan:
             self.planned = PlannedRun(loop, self.waiting, plan)
+            if self.gradient_code and self.node and (terms := self.arguments.gradient_terms):
+                self.gradients = GradientHook(
+                    loop,
+                    self.planned,
+                    self.node,
+                    code=self.gradient_code,
+                    max_grad_norm=terms.max_grad_norm,
+                )
         if self.arguments.trains:
             self.setup = SetupWatch(loop, self.waiting, plan=plan, is_private=self.is_private)
             if not self.started.last_plan:
@@ -180,6 +193,7 @@ class Member:
     def stop_training(self) -> Model:
         """End the loop, and return its weights; see `LoopModel.end`."""
         self.state = State.STOPPED
+        self._stop_sharing_gradients()
         return self.loop.end()
 
     def finish(self) -> None:
@@ -190,6 +204,7 @@ class Member:
     def close(self) -> None:
         """Stop watching the model and the other ranks. The caller stops the node."""
         self.state = State.CLOSED
+        self._stop_sharing_gradients()
         self.loop.statistics.release()
         self.loads.close()
         if self.setup is not None:
@@ -200,8 +215,14 @@ class Member:
     def detach(self) -> None:
         """Drop the parent's node in a forked child."""
         self.state = State.FORKED
+        self._stop_sharing_gradients()
         if self.node is not None:
             self.node.detach()
+
+    def _stop_sharing_gradients(self) -> None:
+        if self.gradients is not None:
+            self.gradients.close()
+            self.gradients = None
 
     # Each of these raises an error for a call of `Swarm.<method>` at the wrong time or place.
 

@@ -8,20 +8,22 @@ from __future__ import annotations
 
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 
-from p2pnode.errors import with_hints
-from p2pnode.ipc.calls import ApplyArrived, CallMean, ReportSteps, StateDigest
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.ipc.calls import ApplyArrived, CallMean, ReportSteps, ShareGradient, StateDigest
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.loop.returning import describe_catching_up
 from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify, printable
-from p2pnode.protocols.api.effects import MeanReturned
+from p2pnode.protocols.api.effects import GradientsGathered, MeanReturned
+from p2pnode.protocols.api.gradients import StepKind
 from p2pnode.protocols.rounds.planned.progress import CALL_DIGEST_BYTES, MEAN_VALUES_MAX
 from p2pnode.protocols.wire.quoting import list_names
 
@@ -32,6 +34,8 @@ REPORTS_PER_PLAN_MIN = 400
 # The members compare their shared models at most this often. The pauses add up to a minute.
 COMPARISONS_MAX = 12
 FIRST_PAUSE_S = 0.015
+UNLINKED_S_MAX = 90.0  # Longer than any pause between two dials.
+LINK_CHECK_S = 5.0
 _NO_RESULT = MeanReturned(values=(), callers=1, is_unanimous=True, unmatched=())
 _COPY_BEST = "if the script saves its best weights now, copy that file from another member"
 RESULT_REPEATED = with_hints(
@@ -249,10 +253,59 @@ class PlannedRun:
             return _NO_RESULT
         return answer.result()
 
+    def gather(self, node: NodeProcess, call: ShareGradient) -> GradientsGathered:
+        """Send a gradient, and wait for those of the other members.
+
+        Raises:
+            ConfigError: An awaited member is online, but there is no link to it.
+        """
+        self._reported_steps = call.step
+        answer = node.submit(call)
+        links = _LinkWatch(node)
+        self._waiting.for_members(lambda: answer.done() or links.check())
+        if not node.is_running or answer.exception() is not None:  # The node has reported that.
+            return GradientsGathered(StepKind.OWN)
+        return answer.result()
+
     def _warn_once(self, warning: str) -> None:
         if warning not in self._warnings:
             self._warnings.add(warning)
             notify(f"warning: {warning}")
+
+
+class _LinkWatch:
+    """Gradients are never passed on, so a wait for a member without a link would never end."""
+
+    def __init__(self, node: NodeProcess) -> None:
+        self._node = node
+        self._check_at = time.monotonic() + LINK_CHECK_S
+        self._checks_without_link = Counter[str]()  # By name. Links may come and go.
+
+    def check(self) -> bool:
+        """Return False, or raise `ConfigError` if a link has been missing for long."""
+        now = time.monotonic()
+        if now < self._check_at or (progress := self._node.read_progress()) is None:
+            return False
+        self._check_at = now + LINK_CHECK_S
+        checks = self._checks_without_link
+        checks.update(
+            member.name
+            for member in progress.members
+            if (wait := member.wait) and wait.silent_since is None and not wait.is_linked
+        )
+        if names := [name for name in checks if checks[name] * LINK_CHECK_S >= UNLINKED_S_MAX]:
+            raise ConfigError(
+                with_hints(
+                    "share_gradients=True needs a link between all members, but this one has none "
+                    f"to {printable(list_names(names))}",
+                    "open a port at one of the sites, or use a relay; `p2pnode doctor` checks that",
+                    "a run can have ten members, including those that only evaluate",
+                    "or leave out share_gradients at all sites",
+                ),
+                code=ErrorCode.NOT_CONNECTED,
+                subject="share_gradients",
+            )
+        return False
 
 
 def _digest(data: bytes) -> bytes:

@@ -31,7 +31,7 @@ from p2pnode.learning.privacy.loop_budget import (
     find_step_counter,
 )
 from p2pnode.learning.sharing import select_shared, shared_buffer_names
-from p2pnode.loop import returning
+from p2pnode.loop import gradients, returning
 from p2pnode.loop.arguments import Arguments, check_model
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import LoopModel
@@ -50,6 +50,7 @@ from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import are_equal
 from p2pnode.status.reach import invitation_document
+from p2pnode.storage.gradient_terms import read_terms
 from p2pnode.storage.metadata import header_with, validate_metadata
 from p2pnode.storage.runs import read_run
 
@@ -93,6 +94,7 @@ def start_member(model: nn.Module, arguments: Arguments) -> Member:
         is_resumed=is_resumed or arguments.checkpoint_step > 0,
         is_private=context.counter is not None,
         frozen_copies=context.frozen.copies,
+        gradient_code=context.gradient_code,
     )
 
 
@@ -126,15 +128,19 @@ def _describe_loop(model: nn.Module, arguments: Arguments) -> LoopContext:
     except tensors.ModelError as error:
         raise ConfigError(str(error), code=ErrorCode.UNSUPPORTED_MODEL, subject="model") from None
     buffer_names = shared_buffer_names(model, arguments.share, shared)
+    loop = LoopModel(model, shared, ranks, buffer_names=buffer_names)
+    terms = arguments.gradient_terms
     return LoopContext(
         schema=replace(schema, metadata=validate_metadata(arguments.metadata)),
         buffers=InitialBuffers(model, buffer_names, is_private=counter is not None),
-        loop=LoopModel(model, shared, ranks, buffer_names=buffer_names),
+        loop=loop,
         frozen=frozen,
         samples=arguments.samples,
         evaluate=arguments.evaluate if ranks is None else None,
         counter=counter,
         plan=arguments.plan,
+        gradient_terms=terms,
+        gradient_code=gradients.make_code(loop, is_private=counter is not None) if terms else None,
     )
 
 
@@ -149,6 +155,8 @@ def _start_node(
         arguments.run,
         **arguments.plan_settings,
     )
+    if arguments.gradient_terms is not None:
+        gradients.check_members(arguments.min_members, settings)
     call = StartNode(
         config=settings,
         header=header_with(context.schema.metadata),
@@ -158,6 +166,8 @@ def _start_node(
         covers_plan=_check_budget(arguments, context, settings),
         min_members=arguments.min_members,
         timeout_s=arguments.timeout_s,
+        gradient_terms=arguments.gradient_terms,
+        gradient_bytes=context.gradient_code.size if context.gradient_code else 0,
     )
     node = NodeProcess(settings, model_bytes=sum(spec.size for spec in context.schema.tensors))
     waiting.attach(node)
@@ -222,6 +232,8 @@ def _catch_up(member: Member, node: NodeProcess) -> int:
     catching_up = node.submit(AwaitUpdates())
     member.waiting.until(catching_up.done)
     node.result_of_joining(catching_up)
+    if not member.started.is_resumed and read_terms(member.run.directory):
+        _check_has_room(node)
     steps = _find_first_step(member, node)
     member.session.begin(steps)
     node.result_of_joining(node.submit(ReportSteps(steps)))
@@ -242,6 +254,13 @@ def _catch_up(member: Member, node: NodeProcess) -> int:
         else:
             notify(returning.describe_old_weights(pace.first_step))
     return steps
+
+
+def _check_has_room(node: NodeProcess) -> None:
+    """A member that only evaluates needs links too."""
+    if (progress := node.read_progress()) is not None:
+        present = sum(not (each.has_left or each.is_absent) for each in progress.members)
+        gradients.check_members(max(1, present), node.settings)
 
 
 def _find_first_step(member: Member, node: NodeProcess) -> int:

@@ -55,6 +55,8 @@ class Stepper:
         self._swap = swap
         self._epochs = epochs
         self._lifecycle = lifecycle
+        if member.gradients is not None:
+            member.gradients.has_shared_weights = lambda: swap.is_swapped
         self._has_returned_unknown = False
         self._resumed_at = time.monotonic()  # When the script last got control from `step`.
         self._changes = ChangeWatch(loop.model, loop.names, plan=member.arguments.plan)
@@ -103,6 +105,8 @@ class Stepper:
     def _take_step(self, loss: Tensor | float | None) -> None:
         member = self._member
         loop = member.loop
+        if member.gradients is not None:
+            member.gradients.before_round()
         is_watched = member.trainer is not None and member.arguments.trains
         if is_watched:
             member.session.exchange.record_step(time.monotonic() - self._resumed_at)
@@ -126,6 +130,8 @@ class Stepper:
             member.session.evaluate_if_due()
             self._changes.after_exchange()
             member.loads.on_step()
+        if member.gradients is not None:
+            member.gradients.after_round()
         if has_run_ended:
             if member.node is not None:
                 notify(RUN_HAS_ENDED)

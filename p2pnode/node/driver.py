@@ -276,6 +276,8 @@ class CoreDriver:
                 parts.transport.hangup(peer, reason)
             case fx.TermsChanged() | fx.PaceChanged() | fx.MeanReturned() | fx.SetupChecked():
                 self._on_effect(effect)
+            case fx.GradientsGathered() | fx.RecipientsAdded():
+                self._on_effect(effect)
             case fx.StoreRecord():
                 self._store_record(effect, parts)
             case fx.Report():
@@ -288,6 +290,8 @@ class CoreDriver:
         match effect:
             case fx.SendBlob():
                 parts.uploads.add(effect)
+            case fx.SendBulk():
+                parts.uploads.add_frames(effect)
             case fx.Hangup(peer):
                 parts.uploads.forget(peer)
             case fx.WriteChunk(digest, size, offset, data, leaf):

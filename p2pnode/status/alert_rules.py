@@ -15,6 +15,7 @@ from p2pnode.config.public_network import BLOCKED_REMEDY, HOLE_PUNCH_REMEDY
 from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
 from p2pnode.config.units import format_size
 from p2pnode.errors import redact
+from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.wire.quoting import list_names, quote
 from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.holdup import HoldupCause
@@ -41,6 +42,7 @@ JOINING_GRACE_S = 15.0
 # A conflict normally ends with one download of a checkpoint. Not tuned.
 CONFLICT_GRACE_S = 120.0
 PERSISTENT_DROPS = 10  # Fewer dropped rounds in a row are only counted. Not tuned.
+PLAN_RATIO_MAX = 3  # With 1:4, equal steps gained five points. Not tuned.
 
 _STORAGE_NAMES = {
     StoragePart.STATE: "the node's state",
@@ -62,6 +64,7 @@ def derive_alerts(status: NodeStatus) -> tuple[Alert, ...]:
         _model_alerts,
         _mistake_alerts,
         _member_alerts,
+        _plan_alerts,
         _absence_alerts,
         _offline_alerts,
         _training_alerts,
@@ -223,6 +226,30 @@ def _member_alerts(status: NodeStatus) -> Iterator[Alert]:
             remedy="update the peers that the node's log names",
             subject=reason,
         )
+
+
+def _plan_alerts(status: NodeStatus) -> Iterator[Alert]:
+    """A private member would spend its budget on further steps."""
+    plans = {member.id: member.plan for member in status.progress}
+    own = plans.get(status.peer_id or "")
+    if own is None or status.drift is not Drift.CORRECTED or status.privacy is not None:
+        return
+    shortest = min(plans.values())
+    longest = max(plans.values())
+    if longest <= PLAN_RATIO_MAX * shortest:
+        return
+    remedy = f"next time, keep {own:,} steps here, and have the other sites plan as many"
+    if own < longest:
+        remedy = f"next time, plan {longest:,} steps here instead of {own:,}, by repeating the data"
+    if status.is_custom_loop:
+        remedy += ", and pass the true number of samples as samples= at all sites"
+    yield _alert(
+        AlertCode.UNEQUAL_PLANS,
+        Severity.INFO,
+        f"the members' data differ, and their plans range from {shortest:,} to {longest:,} steps, "
+        "which costs accuracy on the small sites' data",
+        remedy=remedy,
+    )
 
 
 def _absence_alerts(status: NodeStatus) -> Iterator[Alert]:

@@ -42,6 +42,7 @@ class AlertCode(StrEnum):
     RUN_WAITING = "run-waiting"
     MEMBER_OFFLINE = "member-offline"
     MEMBER_ABSENT = "member-absent"
+    UNEQUAL_PLANS = "unequal-plans"
     MODEL_DIFFERS = "model-differs"
     HARMFUL_PEER = "harmful-peer"
     PEER_FAULTS = "peer-faults"

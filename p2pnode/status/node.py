@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from p2pnode.protocols.api.events import Activity
+from p2pnode.protocols.api.gradients import GradientStatus
 from p2pnode.protocols.api.jobs import Drift, NoisySteps, Strides
 from p2pnode.protocols.api.setup import RefusedMember
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus, Participation
@@ -339,6 +340,7 @@ class NodeStatus(NodeReport):
     contributors: tuple[Contributor, ...] = ()  # Members whose updates have arrived.
     trainer: TrainerStatus = TrainerStatus()  # The training process.
     strides: Strides = Strides()  # This node's stride, and the rounds that it has dropped.
+    gradients: GradientStatus | None = None  # None without `share_gradients`.
     data_problem: str | None = None  # Which samples are skipped, and why.
     privacy: PrivacyStatus | None = None  # None without a privacy budget.
 

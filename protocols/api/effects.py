@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import field
 from enum import Enum
 
+from p2pnode.protocols.api.gradients import Gradient, StepKind
 from p2pnode.protocols.api.jobs import LedgerJob, Terms
 from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.errors import Violation
@@ -69,6 +70,17 @@ class SendBlob:
     digest: Digest
     first: int
     count: int
+
+
+@dataclass(frozen=True, slots=True)
+class SendBulk:
+    """Queue the frames of one gradient for `peer`, behind any control frames.
+
+    The driver may drop the frames of all but the last two such effects.
+    """
+
+    peer: PeerId
+    frames: tuple[bytes, ...] = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,6 +223,27 @@ class MeanReturned:
 
 
 @dataclass(frozen=True, slots=True)
+class GradientsGathered:
+    """The answer to `GradientComputed`.
+
+    Attributes:
+        gradients: Those of a shared step that are not empty.
+        has_own: True if this member's is among them.
+    """
+
+    kind: StepKind
+    gradients: tuple[Gradient, ...] = ()
+    has_own: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class RecipientsAdded:
+    """Gradients are about to be sent to these members for the first time since this start."""
+
+    names: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class SetupChecked:
     """The answer to `SetupMeasured`. If it describes a `difference`, the node must leave."""
 
@@ -222,6 +255,7 @@ Effect = (
     | Hangup
     | Send
     | SendBlob
+    | SendBulk
     | WriteChunk
     | Discard
     | TrainModel
@@ -230,6 +264,8 @@ Effect = (
     | PaceChanged
     | TermsChanged
     | MeanReturned
+    | GradientsGathered
+    | RecipientsAdded
     | SetupChecked
     | StoreRecord
     | AppendLedger

@@ -231,7 +231,7 @@ class ActivityChanged:
 
 @dataclass(frozen=True, slots=True)
 class LoopAdvanced:
-    """A training loop has taken this many steps in its run. This cancels a `MeanCalled`.
+    """A training loop has taken this many steps in its run. This cancels any wait of it.
 
     Attributes:
         published_steps: As in `StepsTaken`. Only the first report after a start needs it.
@@ -277,6 +277,18 @@ class DigestStated:
 
     layout: str
     digest: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class GradientComputed:
+    """A loop that has taken `step` steps shares its next gradient. `GradientsGathered` follows.
+
+    `Gradient` describes the other fields.
+    """
+
+    step: int
+    data: bytes
+    compute_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -343,6 +355,7 @@ Event = (
     | LoopAdvanced
     | MeanCalled
     | DigestStated
+    | GradientComputed
     | Proceed
     | EndRun
     | PublishStatistics

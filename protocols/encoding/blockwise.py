@@ -50,7 +50,7 @@ class Int8:
             value = model[name].detach()
             if name + SCALES not in specs:
                 return value
-            numbers, scales[name + SCALES] = self._quantize(value.reshape(-1))
+            numbers, scales[name + SCALES] = quantize(value.reshape(-1))
             return numbers.view(specs[name].shape)
 
         return Plain().encode(encoded_schema, LazyModel(specs, make))
@@ -81,24 +81,11 @@ class Int8:
                 specs.append(spec)
         return Schema(tuple(specs))
 
-    def _quantize(self, flat: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the int8 values of a flat tensor, and the scale of each block."""
-        numbers = []
-        scales = []
-        for piece in torch.split(flat, BLOCK_SIZE * BLOCKS_PER_PASS):
-            blocks = self._in_blocks(piece.float())
-            scale = blocks.abs().amax(1) / LARGEST
-            steps = blocks / torch.where(scale > 0, scale, 1.0)[:, None]
-            rounded = steps.round_().nan_to_num_(0.0)  # The scale reveals non-finite values.
-            numbers.append(rounded.clamp_(-LARGEST, LARGEST).to(torch.int8))
-            scales.append(scale)
-        return torch.cat(numbers).view(-1)[: len(flat)], torch.cat(scales)
-
     def _dequantize(self, spec: TensorSpec, encoded: Model) -> Tensor:
         value = encoded[spec.name]
         if not _is_quantized(spec):
             return value
-        numbers = self._in_blocks(value.reshape(-1))
+        numbers = _in_blocks(value.reshape(-1))
         scales = encoded[spec.name + SCALES]
         result = torch.empty_like(numbers, dtype=spec.dtype)
         for first in range(0, len(result), BLOCKS_PER_PASS):
@@ -113,10 +100,25 @@ class Int8:
             part.copy_(piece.copy_(numbers[rows]).mul_(scales[rows, None]))
         return result.view(-1)[: spec.numel].view(spec.shape)
 
-    def _in_blocks(self, flat: Tensor) -> Tensor:
-        """Reshape a flat tensor to (blocks, values), padded with zeros."""
-        missing = -len(flat) % BLOCK_SIZE
-        return (pad(flat, (0, missing)) if missing else flat).view(-1, BLOCK_SIZE)
+
+def quantize(flat: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the int8 values of a flat tensor, and the scale of each block."""
+    numbers = []
+    scales = []
+    for piece in torch.split(flat, BLOCK_SIZE * BLOCKS_PER_PASS):
+        blocks = _in_blocks(piece.float())
+        scale = blocks.abs().amax(1) / LARGEST
+        steps = blocks / torch.where(scale > 0, scale, 1.0)[:, None]
+        rounded = steps.round_().nan_to_num_(0.0)  # The scale reveals non-finite values.
+        numbers.append(rounded.clamp_(-LARGEST, LARGEST).to(torch.int8))
+        scales.append(scale)
+    return torch.cat(numbers).view(-1)[: len(flat)], torch.cat(scales)
+
+
+def _in_blocks(flat: Tensor) -> Tensor:
+    """Reshape a flat tensor to (blocks, values), padded with zeros."""
+    missing = -len(flat) % BLOCK_SIZE
+    return (pad(flat, (0, missing)) if missing else flat).view(-1, BLOCK_SIZE)
 
 
 def _is_quantized(spec: TensorSpec) -> bool:

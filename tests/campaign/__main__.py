@@ -1,9 +1,10 @@
 """Do faults cost a swarm its model or its bandwidth? Real cores and learners run in virtual time.
 
-    python -m tests.campaign [--seeds 300] [--first 0] [--only links | members | scripts]
+    python -m tests.campaign [--seeds 300] [--first 0] [--only KIND]
 
-In turn, seeds draw faults of the links, of unlike daemons, and of scripts that call `join`. A seed
-takes 5 to 40 CPU seconds. The exit status is 1 if a seed fails.
+In turn, seeds draw faults of the `links`, of unlike daemons (`members`), and of `scripts` that call
+`join`. With `--only gradients`, those scripts share their gradients. A seed takes 5 to 40 CPU
+seconds. The exit status is 1 if a seed fails.
 """
 
 from __future__ import annotations
@@ -26,7 +27,14 @@ from tests.campaign.scripts import plan as scripts_plan
 from tests.campaign.scripts import trial as scripts_trial
 
 Outcome = links_trial.Outcome | members_trial.Outcome
-DRAWS = {"links": links_plan.draw, "members": members_plan.draw, "scripts": scripts_plan.draw}
+DRAWS = {
+    "links": links_plan.draw,
+    "members": members_plan.draw,
+    "scripts": scripts_plan.draw,
+    "gradients": scripts_plan.draw_with_gradients,
+}
+
+IN_TURN = ("links", "members", "scripts")
 
 
 @cache  # Some seeds draw the same plan.
@@ -70,9 +78,7 @@ def main() -> int:
         parser.error("--seeds must be positive")
     torch.set_num_threads(1)
     seeds = range(arguments.first, arguments.first + arguments.seeds)
-    outcomes = {
-        seed: _run(seed, arguments.only or list(DRAWS)[seed % len(DRAWS)]) for seed in seeds
-    }
+    outcomes = {seed: _run(seed, arguments.only or IN_TURN[seed % len(IN_TURN)]) for seed in seeds}
     failed = [seed for seed, outcome in outcomes.items() if outcome.failures]
     print(f"\n{len(failed)} of {len(seeds)} seeds failed", *failed)
     _summarize(list(outcomes.values()))

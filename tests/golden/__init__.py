@@ -45,6 +45,7 @@ from p2pnode.protocols.replication.messages import (
     VersionVector,
     WantedRange,
 )
+from p2pnode.protocols.rounds.planned.gradients import GradientPart
 from p2pnode.protocols.rounds.planned.mean import pack_values
 from p2pnode.protocols.rounds.planned.progress import (
     Call,
@@ -380,6 +381,8 @@ def _scalars() -> dict[str, Message]:
         ),
         "prune": Prune(tags),
         "forward": Forward(tags[0], (PEER,)),
+        "gradient part": GradientPart(7, 960, 250, 0, bytes(range(8))),
+        "empty gradient": GradientPart(7, 0, 0, 0, b""),
         "checkpoint ask": LedgerCheckpointRequest(7),
         "checkpoint offer": LedgerCheckpointOffer(DIGEST, 1),
         "checkpoint offer largest": LedgerCheckpointOffer(DIGEST, UINT_MAX),

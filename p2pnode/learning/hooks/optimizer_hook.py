@@ -26,7 +26,7 @@ from torch.optim import LBFGS, SGD, Adam, AdamW, NAdam, Optimizer, RAdam, RMSpro
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.hooks.games import GameDetector
-from p2pnode.learning.hooks.step_hook import StepArguments, StepHook
+from p2pnode.learning.hooks.step_hook import StepArguments, StepHook, on_gradients
 from p2pnode.learning.running_statistics import GradientClipper, is_frozen
 from p2pnode.protocols.encoding.tensors import State, is_sharded, parameters_of, state_of
 
@@ -59,6 +59,7 @@ class OptimizerHook(StepHook):
     """Acts on the parameters `names` of `model`, whichever optimizers train them.
 
     Attributes:
+        parameters: Those parameters, by name.
         corrected: The parameters that have had a gradient which can be corrected.
         warm_up_rate: The highest learning rate so far, up to its base rate.
     """
@@ -90,8 +91,8 @@ class OptimizerHook(StepHook):
     def follow_model(self) -> None:
         """Find the parameters again, because a move or a cast may have replaced them."""
         parameters = parameters_of(self._model).items()
-        self._parameters = {name: value for name, value in parameters if name in self._names}
-        self._names_by_id = {id(value): name for name, value in self._parameters.items()}
+        self.parameters = {name: value for name, value in parameters if name in self._names}
+        self._names_by_id = {id(value): name for name, value in self.parameters.items()}
         layers = self._model.modules()
         self._norms = [each for each in layers if isinstance(each, nn.modules.batchnorm._BatchNorm)]
 
@@ -106,7 +107,7 @@ class OptimizerHook(StepHook):
 
         With batch statistics it does harm: the mean of the members' losses is not the pooled loss.
         """
-        sizes = {name: value.numel() for name, value in self._parameters.items()}
+        sizes = {name: value.numel() for name, value in self.parameters.items()}
         known = sum(size for name, size in sizes.items() if name in self._peak_rates)
         return known >= KNOWN_SHARE_MIN * sum(sizes.values()) and not self._has_batch_statistics
 
@@ -124,8 +125,8 @@ class OptimizerHook(StepHook):
         size = 0
         for name, scale in list(self.correction.scales.items()):
             if peak_rate := self._peak_rates.get(name):
-                totals.append(scale.abs() * (self._parameters[name].numel() / peak_rate))
-                size += self._parameters[name].numel()
+                totals.append(scale.abs() * (self.parameters[name].numel() / peak_rate))
+                size += self.parameters[name].numel()
         if not size:
             return 0.0
         scale = torch.stack([total.to(totals[0].device) for total in totals]).sum() / size
@@ -155,19 +156,7 @@ class OptimizerHook(StepHook):
         self._follow_warm_up(optimizer)
         if _can_restart(optimizer) and self._have_moved(optimizer):
             optimizer.state.clear()
-        closure = args[1] if len(args) > 1 else kwargs.get("closure")
-        if not callable(closure):
-            self._on_gradients(optimizer)
-            return None
-
-        def corrected_closure() -> Any:  # Lightning computes its gradients inside the step.
-            loss = closure()
-            self._on_gradients(optimizer)
-            return loss
-
-        if len(args) > 1:
-            return (args[0], corrected_closure, *args[2:]), kwargs
-        return args, kwargs | {"closure": corrected_closure}
+        return on_gradients(lambda: self._on_gradients(optimizer), args, kwargs)
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Record that a step has ended."""
@@ -203,7 +192,7 @@ class OptimizerHook(StepHook):
 
     def _on_gradients(self, optimizer: Optimizer) -> None:
         trained = list(self._trained_by(optimizer))
-        self._games.record_step([name for name, _, _ in trained], self._parameters)
+        self._games.record_step([name for name, _, _ in trained], self.parameters)
         self._has_batch_statistics = any(
             layer.training or layer.running_mean is None for layer in self._norms
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from typing import Any
 
@@ -44,6 +44,29 @@ class StepHook(ABC):
 def trains_any(optimizer: Optimizer, ids: Collection[int]) -> bool:
     """Return True if the optimizer has a parameter whose `id` is among `ids`."""
     return any(id(value) in ids for group in optimizer.param_groups for value in group["params"])
+
+
+def on_gradients(
+    work: Callable[[], None], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> StepArguments | None:
+    """Do `work` once a step has its gradients: at once, or after its closure, as in Lightning.
+
+    Returns:
+        The result for `StepHook.before_step`.
+    """
+    closure = args[1] if len(args) > 1 else kwargs.get("closure")
+    if not callable(closure):
+        work()
+        return None
+
+    def extended_closure() -> Any:
+        loss = closure()
+        work()
+        return loss
+
+    if len(args) > 1:
+        return (args[0], extended_closure, *args[2:]), kwargs
+    return args, kwargs | {"closure": extended_closure}
 
 
 class _Dispatcher:

@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from p2pnode.learning.files.initial_buffers import InitialBuffers
+from p2pnode.learning.gradients import GradientCode
 from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.unshared import FrozenRecord
@@ -14,6 +15,7 @@ from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import check_streamed
 from p2pnode.protocols.encoding.tensors import Model, Schema, State
+from p2pnode.storage.gradient_terms import GradientTerms
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,7 +79,8 @@ class LoopContext:
         samples: Number of local training samples, or 0 if it is unknown.
         evaluate: The user's function, if it may be called during training.
         counter: Counts DP-SGD steps, if the loop trains with differential privacy.
-        plan: See `Arguments`.
+        plan: See `Arguments`, also for `gradient_terms`.
+        gradient_code: None unless the member shares gradients.
     """
 
     loop: LoopModel
@@ -88,3 +91,5 @@ class LoopContext:
     evaluate: Evaluate | None
     counter: StepCounter | None
     plan: int = 0
+    gradient_terms: GradientTerms | None = None
+    gradient_code: GradientCode | None = None

@@ -32,6 +32,7 @@ from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.storage.checkpoints import Checkpoints
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
+from p2pnode.storage.gradient_terms import terms_entries
 
 log = logging.getLogger(__name__)
 
@@ -179,6 +180,7 @@ class LoopServer:
         if request.checkpoint is not None:
             weights = CheckpointFile(request.checkpoint).model(schema)
         entries = frozen_entries(self._context.frozen.summaries)
+        entries |= terms_entries(self._context.gradient_terms)
         write_initial_weights(request.directory, self._context.buffers, schema, weights, entries)
 
     def _start(self, request: Start) -> Ready:

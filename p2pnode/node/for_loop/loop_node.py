@@ -28,6 +28,7 @@ from p2pnode.ipc.calls import (
     ReportSteps,
     SaveCheckpoint,
     SaveProgress,
+    ShareGradient,
     ShareStatistics,
     StartNode,
     StateDigest,
@@ -45,8 +46,10 @@ from p2pnode.node.startup.run_entry import RunRequest
 from p2pnode.node.trainers.attached import AttachedLoop, LoopChannel
 from p2pnode.protocols.api.effects import (
     Effect,
+    GradientsGathered,
     MeanReturned,
     PaceChanged,
+    RecipientsAdded,
     SetupChecked,
     TermsChanged,
 )
@@ -54,6 +57,7 @@ from p2pnode.protocols.api.events import (
     Activity,
     DigestStated,
     Finish,
+    GradientComputed,
     LoopAdvanced,
     MeanCalled,
     PublishStatistics,
@@ -63,6 +67,7 @@ from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.api.phases import EndReason
 from p2pnode.protocols.records.statistics_mode import StatisticsStatus
 from p2pnode.protocols.rounds.mode import LedgerMode
+from p2pnode.protocols.wire.quoting import quote
 from p2pnode.status.alerts import Alert
 from p2pnode.status.node import NodeState
 from p2pnode.status.progress import SwarmProgress, collect_progress
@@ -93,6 +98,7 @@ class LoopNode(Node):
         self._channel = channel
         self._stop = stop
         self._mean: asyncio.Future[MeanReturned] | None = None
+        self._gathered: asyncio.Future[GradientsGathered] | None = None
         self._setup_checked = asyncio.Event()
         self._expects_peers = False  # `join` reports its own waits.
         self._request = RunRequest(
@@ -103,6 +109,8 @@ class LoopNode(Node):
             is_next_trial=start.is_next_trial,
             covers_plan=start.covers_plan,
             header=start.header,
+            gradient_terms=start.gradient_terms,
+            gradient_bytes=start.gradient_bytes,
             notify=lambda text, *hints: self._send(Notice(text, hints)),
             ask_loop=channel.exchange,
         )
@@ -154,6 +162,8 @@ class LoopNode(Node):
                 return await self._call_members(MeanCalled(layout, weight, values))
             case StateDigest(layout, digest):
                 return await self._call_members(DigestStated(layout, digest))
+            case ShareGradient():
+                return await self._share_gradient(call)
             case FinishUpdates(will_resume):
                 self._expects_peers = False
                 self._driver.post_event(Finish(will_resume))
@@ -195,6 +205,10 @@ class LoopNode(Node):
                 self._send(effect)
             case MeanReturned() if self._mean is not None and not self._mean.done():
                 self._mean.set_result(effect)
+            case GradientsGathered() if self._gathered is not None and not self._gathered.done():
+                self._gathered.set_result(effect)
+            case RecipientsAdded(names):
+                self._send(Notice(f"sending gradients to {', '.join(map(quote, names))}"))
             case SetupChecked(difference):
                 if difference:  # The loop stops a refused node.
                     self._refusal = setup_mismatch(
@@ -225,6 +239,12 @@ class LoopNode(Node):
         self._mean = asyncio.get_running_loop().create_future()
         self._driver.post_event(event)
         return await self._mean
+
+    async def _share_gradient(self, call: ShareGradient) -> GradientsGathered:
+        self._driver.post_event(LoopAdvanced(call.step))
+        self._gathered = asyncio.get_running_loop().create_future()
+        self._driver.post_event(GradientComputed(call.step, call.data, call.compute_ms))
+        return await self._gathered
 
     async def _await_updates(self) -> None:
         entry = self._entry

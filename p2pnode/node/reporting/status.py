@@ -30,6 +30,7 @@ from p2pnode.protocols.core.status import CoreStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.records.presence import MemberReport
 from p2pnode.protocols.records.setup_mode import SetupStatus
+from p2pnode.protocols.rounds.planned.status import ProgressStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.limits import NEIGHBORS_MAX
@@ -189,9 +190,11 @@ def _with_ledger(status: NodeStatus, parts: Components, core: CoreStatus, now: f
         return status
     entries = ledger.received_entries
     progress = collect_progress(core, peer_text(parts.identity.peer))
+    planned = core.of(ProgressStatus)
     return replace(
         status,
         ledger=ledger,
+        gradients=planned.gradients if planned else None,
         stepped_s=round(now - parts.jobs.ledger_jobs.stepped_at, 3),
         drift=parts.jobs.ledger_jobs.last_round.drift,
         strides=parts.jobs.ledger_jobs.strides,

@@ -120,6 +120,7 @@ def plan_learning(
             trains=not config.evaluate_only,
             is_loop=config.task == CUSTOM_LOOP,
             is_successor=entry.run.is_successor,
+            gradient_bytes=entry.request.gradient_bytes,
         ),
         StatisticsSettings(info.name),
     ]

@@ -82,6 +82,7 @@ from p2pnode.status.node import RefusalKind
 from p2pnode.status.reach import describe_no_response, list_endpoints
 from p2pnode.storage import checkpoints, durable
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE, unusable_directory
+from p2pnode.storage.gradient_terms import GradientTerms, check_terms
 from p2pnode.storage.metadata import header_with, stored_metadata
 from p2pnode.storage.runs import (
     Run,
@@ -118,7 +119,7 @@ class RunRequest:
     """How a node enters a run. The defaults are those of a daemon.
 
     Attributes:
-        continue_finished: See `StartNode`, also for the fields up to `covers_plan`.
+        continue_finished: See `StartNode`, also for the fields up to `gradient_bytes`.
         header: Holds the metadata that this member proposes, if it has any yet.
         notify: Shows a line to the user.
         ask_loop: Passes a request to the training loop. None for a task, whose model does not exist
@@ -131,6 +132,8 @@ class RunRequest:
     resume_step: int | Literal["run"] = "run"
     is_next_trial: bool = False
     covers_plan: bool = True
+    gradient_terms: GradientTerms | None = None
+    gradient_bytes: int = 0
     header: bytes = b""
     notify: Notify = _log
     ask_loop: Callable[[Request[Any]], Awaitable[Any]] | None = None
@@ -561,6 +564,8 @@ class RunEntry:
         self._announce_start(run.name, run.id, read_rollback(run), run.abandoned)
         plan = self._config.steps
         if run.plan and plan not in (0, run.plan) and not run.is_finished:
+            if _has_weights(run):  # A plan that is refused must not be recorded.
+                check_terms(self.request.gradient_terms, run.directory, is_loop=self._is_loop)
             self.last_plan = run.plan
             earlier_plans = tuple(dict.fromkeys((*run.earlier_plans, run.plan)))
             run = replace(run, plan=plan, earlier_plans=earlier_plans)
@@ -619,8 +624,11 @@ class RunEntry:
         """Serve the initial weights. `schema` is the digest that the core is going to have.
 
         Raises:
-            ConfigError: They may hold steps beyond the privacy budget, which a loop can take.
+            ConfigError: They may hold steps beyond the privacy budget, which a loop can take. Or
+                this member and the run differ in how they share gradients.
         """
+        if self._stated.trains and not self.is_finished:
+            check_terms(self.request.gradient_terms, self.run.directory, is_loop=self._is_loop)
         is_spent = ready.spent is not None and ready.spent.is_over
         if is_spent and self._is_loop and not (self.has_leader or self.is_resumed):
             raise ConfigError(

@@ -1,4 +1,4 @@
-"""Send requested chunks of blobs, no faster than the transport accepts them.
+"""Send gradients and requested chunks of blobs, no faster than the transport accepts them.
 
 Pending requests are limited per peer. Further ones are dropped, and the peer repeats them. Nothing
 here waits for a peer, and frames are built only as the transport takes them.
@@ -16,7 +16,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from p2pnode.network.transport import Transport
-from p2pnode.protocols.api.effects import SendBlob
+from p2pnode.protocols.api.effects import SendBlob, SendBulk
+from p2pnode.protocols.rounds.planned.gradients import STEPS_KEPT
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
@@ -55,7 +56,25 @@ class Uploads:
         # The peers that hold a slot, and when each was last served.
         self._slots: dict[PeerId, float] = {}
         self._waiting: dict[PeerId, deque[SendBlob]] = {}
-        transport.on_bulk_room(self._serve)
+        self._gradients: dict[PeerId, deque[deque[bytes]]] = {}  # The unsent frames of each.
+        transport.on_bulk_room(self._on_room)
+
+    def add_frames(self, effect: SendBulk) -> None:
+        """Send the frames that fit now; the rest waits until the transport has room."""
+        queue = self._gradients.setdefault(effect.peer, deque(maxlen=STEPS_KEPT))
+        queue.append(deque(effect.frames))
+        self._send_gradients(effect.peer)
+
+    def _send_gradients(self, peer: PeerId) -> None:
+        for frames in self._gradients.get(peer, ()):
+            while frames:
+                if not self._transport.send(peer, frames[0], bulk=True):
+                    return
+                frames.popleft()
+
+    def _on_room(self, peer: PeerId) -> None:
+        self._send_gradients(peer)
+        self._serve(peer)
 
     def add(self, effect: SendBlob) -> None:
         """Send the chunks that fit now; the rest waits until the transport has room."""
@@ -86,6 +105,7 @@ class Uploads:
     def forget(self, peer: PeerId) -> None:
         """Drop the requests of `peer`, whose link is closing or gone."""
         self._waiting.pop(peer, None)
+        self._gradients.pop(peer, None)
         self._slots.pop(peer, None)
 
     def _serve(self, peer: PeerId) -> None:

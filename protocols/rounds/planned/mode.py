@@ -16,10 +16,12 @@ from p2pnode.protocols.api.effects import PaceChanged
 from p2pnode.protocols.api.events import (
     Activity,
     ActivityChanged,
+    BulkAllowed,
     DigestStated,
     EndRun,
     Event,
     Finish,
+    GradientComputed,
     LoopAdvanced,
     MeanCalled,
     Proceed,
@@ -40,6 +42,7 @@ from p2pnode.protocols.records.store import (
 )
 from p2pnode.protocols.rounds.planned.attendance import EVALUATOR_PATIENCE_S, Attendance, Member
 from p2pnode.protocols.rounds.planned.collective import Collective
+from p2pnode.protocols.rounds.planned.gradients import GradientExchange, GradientPart
 from p2pnode.protocols.rounds.planned.mean import CallLog
 from p2pnode.protocols.rounds.planned.pace import Pacing, lead_max
 from p2pnode.protocols.rounds.planned.progress import (
@@ -106,6 +109,7 @@ class ProgressSettings:
         is_loop: True if the user's loop takes the steps. It posts `LoopAdvanced` and `Finish`, and
             may exceed its plan. Otherwise the core ends the training.
         is_successor: See `ProgressRecord`.
+        gradient_bytes: The size of its gradients, or 0 unless its user has asked to share them.
     """
 
     mode: ClassVar[str] = "progress"
@@ -117,6 +121,7 @@ class ProgressSettings:
     trains: bool = True
     is_loop: bool = False
     is_successor: bool = False
+    gradient_bytes: int = 0
 
 
 class _Allowance:
@@ -133,7 +138,8 @@ class _Allowance:
 class ProgressMode(RecordStore[ProgressRecord]):
     """Keeps the members of a planned run together."""
 
-    messages: frozenset[type] = RecordStore.messages | {Pong}
+    messages: frozenset[type] = RecordStore.messages | {Pong, GradientPart}
+    self_limited: frozenset[type] = frozenset({GradientPart})  # Each member has a fixed buffer.
     events: frozenset[type] = frozenset(
         {
             ActivityChanged,
@@ -141,6 +147,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
             StepsTaken,
             MeanCalled,
             DigestStated,
+            GradientComputed,
+            BulkAllowed,
             Finish,
             Proceed,
             EndRun,
@@ -176,7 +184,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
         saved = decode_progress(context.saved.progress, context.scope, context.limits)
         for record in saved.records:
             self._restore(record)
-        self._pacing = Pacing(self._own, self._attendance, self._model.parameters)
+        self._gradients = GradientExchange(settings.gradient_bytes, context)
+        self._pacing = Pacing(self._own, self._attendance, self._gradients, self._model.parameters)
         heartbeat_s = settings.patience_s / HEARTBEATS_PER_PATIENCE
         self._heartbeat_s = min(HEARTBEAT_S_MAX, max(HEARTBEAT_S_MIN, heartbeat_s))
 
@@ -252,6 +261,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
     def on_event(self, event: Event, turn: Turn) -> None:
         """Record what this node's trainer does, or what a person has decided."""
         own = self._own
+        if isinstance(event, LoopAdvanced | MeanCalled | DigestStated | Finish):
+            self._gradients.cancel()
         match event:
             case ActivityChanged(activity) if self._settings.trains:
                 self._own = replace(own, activity=ACTIVITIES.index(activity))
@@ -268,6 +279,10 @@ class ProgressMode(RecordStore[ProgressRecord]):
                 self._collective.recall(own, event, self._late_steps, turn)
             case MeanCalled() | DigestStated():
                 self._own = self._collective.begin(own, event, turn)
+            case GradientComputed():
+                self._gradients.on_computed(event)
+            case BulkAllowed(bulk):
+                self._gradients.is_capped = not bulk
             case Finish(will_resume=False):
                 reason = own.end_reason or EndReason.DONE
                 self._own = replace(own, end_reason=reason, call=(), question=())
@@ -324,19 +339,31 @@ class ProgressMode(RecordStore[ProgressRecord]):
         )
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
-        if not isinstance(message, Pong):
-            super().on_message(link, message, turn)
-        elif message.token == RECEIPT_TOKEN and self._phase is Phase.FROZEN:
-            self._receipts.add(link.peer)
-            self._is_outdated = True
+        match message:
+            case GradientPart() if self._settings.gradient_bytes:
+                self._is_outdated |= self._gradients.on_part(link.peer, message)
+            case GradientPart():
+                link.charge(turn.now, self._context.limits)
+            case Pong(token):
+                if token == RECEIPT_TOKEN and self._phase is Phase.FROZEN:
+                    self._receipts.add(link.peer)
+                    self._is_outdated = True
+            case _:
+                super().on_message(link, message, turn)
 
     def peer_active(self, link: Link, turn: Turn) -> None:
         super().peer_active(link, turn)
         self._is_record_due |= self._phase is Phase.FROZEN
+        self._is_outdated |= self._depends_on_links
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
         super().peer_lost(peer, turn)
-        self._is_outdated |= self._phase is Phase.FROZEN
+        self._gradients.on_peer_lost(peer)
+        self._is_outdated |= self._depends_on_links
+
+    @property
+    def _depends_on_links(self) -> bool:
+        return self._phase is Phase.FROZEN or self._settings.gradient_bytes > 0
 
     def on_received(self, record: ProgressRecord, turn: Turn) -> None:
         if record.author == self._me:
@@ -366,7 +393,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
     def leave(self, turn: Turn) -> None:
         """Notify the other members that this node stops."""
         if self._model.setup_check is SetupCheck.FAILED:  # None of its steps were published.
-            self._own = replace(self._own, steps=0)
+            self._own = self._with_sharing(replace(self._own, steps=0))
         if self.table:
             self._own = replace(self._own, has_left=True, call=(), question=())
             self._publish_own(turn)
@@ -432,6 +459,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._take_stock(turn)
         self._revise(self._with_end_reason(self._own), turn.now)
         self._serve_calls(turn)
+        self._serve_gradients(turn)
         self._advance_phase(turn.now)
         self._announce(turn)
 
@@ -513,6 +541,16 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._revise(self._collective.ask(self._own, received, turn), turn.now)
         self._revise(self._collective.copy_result(self._own, received, turn), turn.now)
         self._revise(self._collective.answer(self._own, turn), turn.now)
+
+    def _serve_gradients(self, turn: Turn) -> None:
+        if self._settings.gradient_bytes:
+            self._own = self._with_sharing(self._own)
+            expected = self._attendance.expected
+            self._gradients.update(self._own, expected, turn, first_step=self._pacing.first_step)
+
+    def _with_sharing(self, own: ProgressRecord) -> ProgressRecord:
+        has_stopped = self._gradients.is_capped or self._model.setup_check is SetupCheck.FAILED
+        return replace(own, has_stopped_sharing=has_stopped and self._settings.gradient_bytes > 0)
 
     # The phase
 
@@ -617,7 +655,10 @@ class ProgressMode(RecordStore[ProgressRecord]):
             turn.add(PaceChanged(pace))
 
     def _count_members(self) -> int:
-        return max(self._attendance.quorum, 1 + len(self._attendance.expected))
+        members = max(self._attendance.quorum, 1 + len(self._attendance.expected))
+        if self._settings.gradient_bytes:  # A member too many must not end the others' links.
+            return min(members, self._context.limits.peers_max + 1)
+        return members
 
     @property
     def _steps_max(self) -> float:
@@ -699,6 +740,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             pace=self._model.pace,
             quorum=self._attendance.quorum,
             present=self._attendance.present,
+            gradients=self._gradients.status(),
         )
 
     def _describe_members(self) -> tuple[MemberProgress, ...]:
@@ -744,5 +786,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             restarts=member.restarts,
             is_released=member.is_released,
             is_in_transit=self._pacing.awaits_update_of(member)
+            or self._gradients.is_arriving(member)
             or (record.is_stepping and record.awaits_updates),
+            is_linked=record.author in self._context.active,
         )

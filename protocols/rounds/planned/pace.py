@@ -2,7 +2,7 @@
 
 * A member takes no step while it leads another by more than a small part of its plan. The lead
   shrinks toward the end, so that all members are in their last round when the first finishes.
-  It also waits for the others' updates; see `transit`.
+  It also waits for the others' updates; see `transit`, and `gradients` if it shares those.
 * The run's *position* is the published fraction of the slowest member that is waited for. It never
   falls. A member's steps before that position, or before its last update, are discarded. It takes
   them without a quorum, while the others wait.
@@ -24,6 +24,7 @@ from statistics import median_low, mode
 
 from p2pnode.protocols.records.store import tag_of
 from p2pnode.protocols.rounds.planned.attendance import Attendance, Member
+from p2pnode.protocols.rounds.planned.gradients import GradientExchange
 from p2pnode.protocols.rounds.planned.mean import is_match, may_still_call
 from p2pnode.protocols.rounds.planned.progress import EPSILON, ProgressRecord
 from p2pnode.protocols.sparse.sync_interval import count_fragments, last_round_fraction
@@ -59,6 +60,7 @@ class Pacing:
     Args:
         own: This member's first record.
         attendance: The other members.
+        gradients: Knows whose gradients the loop waits for.
         parameters: The size of the model, in `sparse` mode.
 
     Attributes:
@@ -68,12 +70,19 @@ class Pacing:
         known_position: The run's position as this member has seen it, without the others' claims.
     """
 
-    def __init__(self, own: ProgressRecord, attendance: Attendance, parameters: int) -> None:
+    def __init__(
+        self,
+        own: ProgressRecord,
+        attendance: Attendance,
+        gradients: GradientExchange,
+        parameters: int,
+    ) -> None:
         self.own = own
         self.awaited: list[Member] = []
         self.longest_plan = own.plan
         self.known_position = own.run_position
         self._attendance = attendance
+        self._gradients = gradients
         self._parameters = parameters
         self._claim = 0.0  # Infinite if the others have ended the run.
         self._expected: list[Member] = []
@@ -272,6 +281,8 @@ class Pacing:
         if own.call:
             return self._awaited_by_call()
         if own.is_stepping:
+            if lacking := self._gradients.awaited(own, self._expected):
+                return lacking
             if late := [each for each in self._pacemakers if self.awaits_update_of(each)]:
                 return late
             return self._unhindered([each for each in self._pacemakers if self._holds(each, own)])

@@ -136,6 +136,7 @@ class ProgressRecord:
         is_successor: True if it has come with the checkpoint of a member that it replaces.
         neighbors: The members to which it has sent this record, so that nobody else has to.
         copy_ms: How long its uplink takes for one copy of an update, or 0; see `routes`.
+        has_stopped_sharing: True while it neither sends nor takes gradients; see `gradients`.
     """
 
     author: PeerId
@@ -167,6 +168,7 @@ class ProgressRecord:
     is_successor: bool = False
     neighbors: Annotated[tuple[Tag, ...], Cap(NEIGHBORS_MAX)] = ()
     copy_ms: Annotated[int, Cap(COPY_MS_MAX)] = 0
+    has_stopped_sharing: bool = False
 
     @property
     def slot(self) -> bytes:

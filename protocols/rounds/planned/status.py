@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pnode.protocols.api.events import Activity
+from p2pnode.protocols.api.gradients import GradientStatus
 from p2pnode.protocols.api.model_state import Pace
 
 CRASH_LOOP_RESTARTS = 2  # Without an update in between.
@@ -23,6 +24,7 @@ class Wait:
         restarts: Since it last published an update.
         is_released: True if a person has released it here, but other members still wait for it.
         is_in_transit: True if an update is still on its way from it, or to it.
+        is_linked: False if this node has no link to it.
     """
 
     until: float
@@ -33,6 +35,7 @@ class Wait:
     restarts: int
     is_released: bool = False
     is_in_transit: bool = False
+    is_linked: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,12 +88,14 @@ class ProgressStatus:
     Attributes:
         members: This node, and those that have reported any progress, in the order of their keys.
         quorum: The number of members that a planned run needs now, of which `present` count.
+        gradients: None unless this member shares gradients.
     """
 
     members: tuple[MemberProgress, ...]
     pace: Pace
     quorum: int
     present: int
+    gradients: GradientStatus | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -54,10 +54,13 @@ class Plan:
     workload: Workload
     resuming: Resuming = Resuming.REPLAY
     faults: tuple[Fault, ...] = ()
+    shares_gradients: bool = False
 
     def __str__(self) -> str:
         workload = self.workload
         swarm = f"{workload.size} members, {workload.data} ({workload.seed}), each {self.resuming}"
+        if self.shares_gradients:
+            swarm += " and shares gradients"
         return "; ".join([swarm, *map(str, self.faults)])
 
 
@@ -83,6 +86,16 @@ def draw(seed: int) -> Plan:
     if any(fault.kind is Kind.NEW_MACHINE for fault in faults):
         resuming = Resuming.CHECKPOINT
     return Plan(workload=workload, resuming=resuming, faults=_made_possible(faults))
+
+
+def draw_with_gradients(seed: int) -> Plan:
+    """Like `draw`, with `share_gradients`. A member can then not change its plan."""
+    plan = draw(seed)
+    faults = (
+        replace(fault, kind=Kind.REBOOT) if fault.kind is Kind.OTHER_BATCH else fault
+        for fault in plan.faults
+    )
+    return replace(plan, faults=tuple(faults), shares_gradients=True)
 
 
 def _made_possible(faults: tuple[Fault, ...]) -> tuple[Fault, ...]:

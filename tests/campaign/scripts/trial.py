@@ -49,6 +49,12 @@ class Trial:
         self.plan = plan
         self.accuracy = 0.0
         self._sites = list(sites_of(plan.workload))
+        if plan.shares_gradients:
+            steps = min(site.plan for site in self._sites if site.plan)
+            self._sites = [
+                replace(site, plan=steps, step_s=site.step_s * site.plan / steps)
+                for site in self._sites
+            ]
         self._kinds = {fault.kind for fault in plan.faults}
         self._rate = WRONG_RATE if Kind.CORRECTION in self._kinds else RATE
         self._skips = plan.resuming is Resuming.SKIP
@@ -62,7 +68,7 @@ class Trial:
     def run(self) -> Outcome:
         """Train, and apply all checks."""
         self.train()
-        expected = reference_of(self.plan.workload)
+        expected = reference_of(self.plan.workload, shares_gradients=self.plan.shares_gradients)
         if self.accuracy < expected - ACCURACY_LOSS_MAX:
             self._failures[Check.QUALITY] = f"accuracy {self.accuracy:.1%}, not {expected:.1%}"
         return Outcome(failures=self._failures, accuracy_change=self.accuracy - expected)
@@ -105,6 +111,8 @@ class Trial:
             min_members=self.plan.workload.size,
             patience_s=PATIENCE_S,
             resume_step=resume_step,
+            samples=len(labels) if self.plan.shares_gradients else None,
+            share_gradients=self.plan.shares_gradients,
             **machine.join_arguments,
         ) as swarm:
             self._watch_replay(index, swarm)
@@ -117,9 +125,9 @@ class Trial:
                     loss = task.loss(model(inputs[batch]), labels[batch])
                     optimizer.zero_grad()
                     loss.backward()
-                    optimizer.step()
                     self._steps[index] = step + 1
                     self._watch.work(site.step_s)
+                    optimizer.step()
                     swarm.step(loss)
                 self._check_replay(index, swarm)
                 self._watch.work(self._validation_s.pop(index, 1.0))
@@ -255,8 +263,8 @@ def _accuracy(model: torch.nn.Module, data: tuple[torch.Tensor, torch.Tensor]) -
 
 
 @cache
-def reference_of(workload: Workload) -> float:
+def reference_of(workload: Workload, *, shares_gradients: bool = False) -> float:
     """Return the accuracy of the run without faults."""
-    trial = Trial(Plan(workload=workload))
+    trial = Trial(Plan(workload=workload, shares_gradients=shares_gradients))
     trial.train()
     return trial.accuracy

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -17,7 +18,7 @@ from tests.p2pnode.loop.test_any_model import learn_all_classes, learn_one_parit
 from tests.support.device_sessions import CLASSES, FEATURES, table
 from tests.support.errors import raises
 from tests.support.gpu import gpu_process, record_traffic
-from tests.support.sites import Site, take_step
+from tests.support.sites import Site, at_once, take_step, weights_of
 from tests.virtual.inline import virtual_time
 
 pytestmark = pytest.mark.third_party  # It needs a GPU, or a C++ compiler to emulate one.
@@ -82,3 +83,41 @@ def test_steps_wait_for_the_device_only_a_few_times_in_an_exchange(tmp_path: Pat
 def test_a_model_may_be_moved_and_cast_after_join(tmp_path: Path) -> None:
     with gpu_process() as process:
         process.run(learn_together, tmp_path)
+
+
+def share_gradients(directory: Path) -> None:
+    """One member has a GPU and a loss scale, and the other has a CPU."""
+    inputs, labels = table()
+    torch.manual_seed(0)
+    initial = nn.Linear(FEATURES, CLASSES)
+
+    def script(site: Site, device: str, rows: torch.Tensor) -> nn.Module:
+        model = deepcopy(initial).to(device)
+        optimizer = torch.optim.Adam(model.parameters(), 0.05)
+        scaler = torch.amp.GradScaler(device, enabled=device == "cuda")
+        options = {"min_members": 2, "share_gradients": True, "max_grad_norm": 1.0}
+        with site.join(40, model, samples=int(rows.sum()), **options) as swarm:
+            for _ in range(40):
+                loss = cross_entropy(model(inputs[rows].to(device)), labels[rows].to(device))
+                optimizer.zero_grad()
+                scaler.scale(loss).backward()
+                scaler.step(optimizer)
+                scaler.update()
+                swarm.step(loss)
+            assert swarm.status().gradients.shared_steps == 40
+        return model.cpu()
+
+    ann = Site(directory / "ann")
+    bob = Site(directory / "bob", ann)
+    with virtual_time(directory):
+        first, second = at_once(
+            partial(script, ann, "cuda", labels % 2 == 0),
+            partial(script, bob, "cpu", labels % 2 == 1),
+        )
+    assert torch.equal(weights_of(first), weights_of(second))
+    assert (first(inputs).argmax(1) == labels).float().mean() > 0.75
+
+
+def test_members_share_gradients_between_a_gpu_and_a_cpu(tmp_path: Path) -> None:
+    with gpu_process() as process:
+        process.run(share_gradients, tmp_path)

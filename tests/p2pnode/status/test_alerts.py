@@ -16,6 +16,7 @@ from torch import nn
 import p2pnode
 from p2pnode.cli.node.status_view import doctor_lines
 from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
+from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.status.alert_rules import PERSISTENT_DROPS, derive_alerts
 from p2pnode.status.alerts import AlertCode, AlertLog, AlertTracker
@@ -36,6 +37,12 @@ BOB: dict[str, Any] = {"id": "b", "name": "bob"}
 VISITOR = BOB | {"run": "fold-2", "text": "bob is in the run 'fold-2'"}
 REFUSED = BOB | {"difference": "base learning rate is 0.3, but ann has started the run with 0.01"}
 
+
+def planning(member: str, plan: int) -> dict[str, Any]:
+    state = {"steps": 0, "is_partial": False, "is_missing": False}
+    return {"id": member, "name": member, "plan": plan} | state
+
+
 # For each code: the fields that raise it, and a value that its message must contain.
 TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     AlertCode.TRAINER_FAILING: (
@@ -53,6 +60,14 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     AlertCode.DATA_CAP_REACHED: ({"data_cap": CAP | {"state": "spent"}}, "midnight"),
     AlertCode.ROUNDS_DROPPED: ({"strides": {"consecutive_drops": 12}}, "12"),
     AlertCode.MEMBER_REFUSED: ({"refused_members": [REFUSED]}, REFUSED["difference"]),
+    AlertCode.UNEQUAL_PLANS: (
+        {
+            "peer_id": "a",
+            "drift": Drift.CORRECTED,
+            "progress": [planning("a", 20), planning("b", 630)],
+        },
+        "630",
+    ),
     AlertCode.MODEL_DIFFERS: ({"model_differences": {"eve": "eps is 1 there"}}, "eps is 1 there"),
     AlertCode.HARMFUL_PEER: ({"harmful": ["eve"]}, "eve"),
     AlertCode.PEER_FAULTS: ({"faults": {"forged offer": 2}}, "forged offer"),
@@ -135,6 +150,16 @@ def test_members_in_other_runs_explain_why_there_are_no_peers() -> None:
     assert alert.code is AlertCode.NO_PEERS
     assert "fold-2" in alert.message
     assert "--run" in alert.remedy
+
+
+def test_unequal_plans_need_no_note_with_similar_data_or_a_privacy_budget() -> None:
+    fields, _ = TRIGGERS[AlertCode.UNEQUAL_PLANS]
+    for change in (
+        {"drift": Drift.NONE},
+        {"privacy": PRIVACY | {"state": "learning"}},
+        {"progress": [planning("a", 300), planning("b", 630)]},
+    ):
+        assert status_with(**fields | change).alerts == ()
 
 
 def test_a_split_raises_one_alert() -> None:

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.replication import messages as ledger
 from p2pnode.protocols.replication.messages import COUNT_MAX
+from p2pnode.protocols.rounds.planned.gradients import GradientPart
 from p2pnode.protocols.wire import messages as m
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
@@ -268,6 +269,9 @@ BINARY: dict[type[m.Message], st.SearchStrategy[m.Message]] = {
     m.Chunk: st.builds(
         m.Chunk, digests, st.integers(0, m.INDEX_MAX), proofs, st.binary(max_size=200)
     ),
+    GradientPart: st.builds(
+        GradientPart, uints, uints, *[st.integers(0, m.INDEX_MAX)] * 2, st.binary(max_size=200)
+    ),
     ledger.VersionVector: st.one_of(
         st.builds(ledger.VersionVector, vector_rows, st.sampled_from(ledger.VectorKind), st.none()),
         st.builds(ledger.VersionVector, vector_rows, complete_kinds, totals),
@@ -290,7 +294,7 @@ def test_round_trip(message: m.Message) -> None:
     assert decode(data, LAPTOP) == message
     assert encode(decode(data, LAPTOP)) == data
     for longer in (data + b"\x00", data[:-1]):
-        if not isinstance(message, m.Chunk):
+        if not isinstance(message, m.Chunk | GradientPart):
             assert isinstance(outcome(longer), RemoteError)
 
 
