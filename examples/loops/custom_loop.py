@@ -12,10 +12,12 @@ from itertools import islice
 
 import torch
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import p2pnode
 from p2pnode.tasks.digits import digits
+
+LARGEST_SITE = 724  # Its number of samples.
 
 parser = argparse.ArgumentParser()
 parser.add_argument("half", nargs="?", type=int, default=0, help="0: even digits, 1: odd digits")
@@ -30,7 +32,9 @@ optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)
 data = digits(p2pnode.Shard())
 is_local = data.train_data[1] % 2 == args.half
 training = TensorDataset(*(values[is_local] for values in data.train_data))
-loader = DataLoader(training, batch_size=32, shuffle=True)
+# All sites take the steps of the largest site, so a smaller site repeats some of its data.
+sampler = RandomSampler(training, num_samples=max(len(training), LARGEST_SITE))
+loader = DataLoader(training, batch_size=32, sampler=sampler)
 validation = TensorDataset(*(values[args.half :: 2] for values in data.test_data))
 
 
@@ -46,7 +50,7 @@ with p2pnode.join(
     steps=epochs * len(loader),
     min_members=2,  # The number of sites.
     resume_step="run",
-    samples=len(training),
+    samples=len(training),  # Without repetitions.
     invitation=args.invitation,
     data_dir=args.data_dir,
 ) as swarm:

@@ -56,6 +56,7 @@ trainer = Trainer(
     model,
     TrainingArguments(
         f"{args.data_dir}-trainer",
+        # All sites take the same steps, so a smaller site repeats its data more often.
         max_steps=int(os.environ.get("TRAIN_STEPS", "5000")),
         learning_rate=2e-3,
         per_device_train_batch_size=32,

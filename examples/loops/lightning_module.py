@@ -13,11 +13,13 @@ import os
 import lightning
 import torch
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import p2pnode
 from p2pnode.integrations.lightning import SwarmCallback
 from p2pnode.tasks.digits import digits
+
+LARGEST_SITE = 724  # Its number of samples.
 
 parser = argparse.ArgumentParser()
 parser.add_argument("half", nargs="?", type=int, default=0, help="0: even digits, 1: odd digits")
@@ -48,7 +50,10 @@ class Digits(lightning.LightningModule):
 data = digits(p2pnode.Shard())
 images, labels = data.train_data
 is_local = labels % 2 == args.half
-train = DataLoader(TensorDataset(images[is_local], labels[is_local]), batch_size=32, shuffle=True)
+training = TensorDataset(images[is_local], labels[is_local])
+# All sites take the steps of the largest site, so a smaller site repeats some of its data.
+sampler = RandomSampler(training, num_samples=max(len(training), LARGEST_SITE))
+train = DataLoader(training, batch_size=32, sampler=sampler)
 test = DataLoader(TensorDataset(*data.test_data), batch_size=360)
 
 torch.manual_seed(1)
