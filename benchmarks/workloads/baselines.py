@@ -59,6 +59,13 @@ def measure(recipe: Recipe, sites: Sites, seed: int, *, fedavg_rounds: int = 0) 
     }
 
 
+def measure_equal(recipes: Sequence[Recipe], sites: Sites, seed: int) -> float:
+    """Return the score of pooled training with the sites' equal steps, and their total batch."""
+    recipe = replace(recipes[0], batch_size=sum(each.batch_size for each in recipes))
+    call = partial(_score, pooled, recipe, sites, seed)
+    return cached(call, depends_on=[recipe.initial_model(seed).state_dict(), BORROWED])
+
+
 def pooled(recipe: Recipe, sites: Sites, seed: int) -> nn.Module:
     """Train on all members' data."""
     model = recipe.initial_model(seed)

@@ -35,7 +35,7 @@ from benchmarks.common.records import Record
 from benchmarks.workloads import baselines
 from benchmarks.workloads.machines import Machine, RealMachine, VirtualMachine
 from benchmarks.workloads.member import Clock, Member, Preempted, Start
-from benchmarks.workloads.recipe import member_seed
+from benchmarks.workloads.recipe import Batches, Recipe, member_seed
 from benchmarks.workloads.study import ScriptFailed, Study, calm
 from benchmarks.workloads.workload import Links, Workload
 from p2pnode.errors import ConfigError, ErrorCode
@@ -76,6 +76,8 @@ def measure(workload: Workload, seed: int, *, is_real: bool = False) -> Record:
         rounds = math.ceil(1e6 * figures["sent_mb"] / (FLOAT16_BYTES * parameters))
     figures["fedavg_rounds"] = rounds or workload.recipe.epochs
     figures |= baselines.measure(workload.recipe, sites, seed, fedavg_rounds=rounds)
+    if workload.batches is not Batches.OWN:
+        figures["pooled_same_steps"] = baselines.measure_equal(launch.recipes, sites, seed)
     if change := workload.change:
         training = [*sites.training[:-1], change(sites.training[-1])]
         sites = replace(sites, training=training, test=change(sites.test))
@@ -99,7 +101,9 @@ class Launch:
         self._initial_model = workload.recipe.initial_model(seed)
         self.sites = workload.sites(seed)
         self.parameters = sum(value.numel() for value in self._initial_model.parameters())
-        self._plans = list(map(workload.recipe.plan, self.sites.training))
+        sizes = [len(targets) for _, targets in self.sites.training]
+        self.recipes = workload.recipe.for_sites(sizes, workload.batches)
+        self._plans = list(map(Recipe.plan, self.recipes, self.sites.training))
         self._progress = multiprocessing.RawArray("d", len(self._plans))
 
     def run(self, *, is_real: bool = False) -> Record:
@@ -189,11 +193,15 @@ class Launch:
             "patience_s": workload.patience_s,
             "config": {**arguments["config"], **workload.config, "serve": start.serves},
         }
+        recipe = self.recipes[index]
+        if workload.shares_gradients:
+            settings |= {"share_gradients": True, "max_grad_norm": recipe.clip_norm}
+            recipe = replace(recipe, clip_norm=None)
         slowness = self._relative_step_durations()[index]
         member = Member(
             index=index,
             seed=member_seed(self._seed, index),
-            recipe=start.change_recipe(workload.recipe),
+            recipe=start.change_recipe(recipe),
             initial_weights=self._initial_model.state_dict(),
             training=copy.deepcopy(self.sites.training[index]),  # An event may change it.
             validation=self.sites.validation[index] if self.sites.validation else None,

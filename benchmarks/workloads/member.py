@@ -174,8 +174,12 @@ class Member:
         """Take one step of a plain loop, as slowly as this machine would."""
         if self.start.event and swarm.steps == round(self.start.event_at * self.plan):
             self.start.event(swarm.model, self)
-        loss = take_step()
-        self.clock.end_step()
+        if self.arguments.get("share_gradients"):  # The optimizer's step then waits for others.
+            self.clock.end_step()
+            loss = self.clock.timed(take_step)()
+        else:
+            loss = take_step()
+            self.clock.end_step()
         self.clock.timed(swarm.step)(loss)
         self.progress[self.index] = swarm.steps / self.plan
 

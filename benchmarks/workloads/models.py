@@ -48,6 +48,12 @@ def mlp(*, side: int = IMAGE_SIDE, has_norm: bool = False) -> nn.Module:
     )
 
 
+def wide_mlp() -> nn.Module:
+    """Return an MLP with a million parameters."""
+    hidden = nn.Linear(IMAGE_SIDE**2, 4832)
+    return nn.Sequential(nn.Flatten(), hidden, nn.ReLU(), nn.Linear(4832, CLASSES))
+
+
 def character_model(*, width: int = 80) -> nn.Module:
     """Return a model that predicts the next character."""
     return nn.Sequential(
@@ -154,6 +160,16 @@ class ReviewClassifier(nn.Module):
 
     def forward(self, tokens: Tensor) -> Tensor:
         return self.body(input_ids=tokens, attention_mask=tokens != 0).logits
+
+
+def review_adapter() -> nn.Module:
+    """Return `ReviewClassifier`, of which only a LoRA adapter and the head are trained."""
+    from peft import LoraConfig, get_peft_model
+
+    model = ReviewClassifier()
+    config = LoraConfig(task_type="SEQ_CLS", r=8, lora_alpha=16, target_modules=["query", "value"])
+    model.body = get_peft_model(model.body, config)
+    return model
 
 
 class Forecaster(nn.Module):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from enum import Enum, auto
 from functools import partial
 from itertools import chain, islice, repeat
 from statistics import fmean
@@ -17,6 +18,16 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, TensorDataset
 
 from benchmarks.common.data import Pairs
+
+BATCH_SIZE_MIN = 4
+
+
+class Batches(Enum):
+    """How sites of unequal size apply a recipe."""
+
+    OWN = auto()  # Each passes over its data once per epoch.
+    REPEATED = auto()  # All take the largest site's steps, and the others repeat their data.
+    DIVIDED = auto()  # Likewise, but they also divide the batch among themselves by their sizes.
 
 
 def accuracy(outputs: Tensor, labels: Tensor) -> float:
@@ -85,6 +96,7 @@ class Recipe:
         schedule: Maps the fraction of training that is done to a factor on the learning rate.
         warmup_steps: The rate also rises linearly for this many steps, however short the plan is.
         epoch_steps: If positive, a site divides its data into this many batches, of any size.
+        repeats: Whether those batches have `batch_size` instead, and repeat the data as needed.
         monitors_loss: Whether the best epoch has the lowest loss, instead of the highest metric.
         patience: Training stops this many epochs after the best epoch.
         metric: In percent. Higher is better.
@@ -97,6 +109,7 @@ class Recipe:
     epochs: int = 8
     batch_size: int = 32
     epoch_steps: int = 0
+    repeats: bool = False
     clip_norm: float | None = None
     monitors_loss: bool = False
     patience: int | None = None
@@ -116,11 +129,24 @@ class Recipe:
         """Return the number of steps in all epochs."""
         return self.epochs * self.steps_per_epoch(data)
 
+    def for_sites(self, sizes: Sequence[int], batches: Batches) -> list[Recipe]:
+        """Return the recipe of each site, given their numbers of samples."""
+        if batches is Batches.OWN:
+            return [self] * len(sizes)
+        batch_sizes = [self.batch_size] * len(sizes)
+        if batches is Batches.DIVIDED:
+            shares = (size / sum(sizes) for size in sizes)
+            batch_sizes = [max(BATCH_SIZE_MIN, round(each * self.batch_size)) for each in shares]
+        steps = max(sizes) // max(batch_sizes)
+        equal = replace(self, epoch_steps=steps, repeats=True)
+        return [replace(equal, batch_size=size) for size in batch_sizes]
+
     def loader(self, data: Pairs, *, seed: int) -> DataLoader[tuple[Tensor, ...]]:
         """Return a loader whose batches depend only on the seed, and not on other members."""
         dataset = TensorDataset(*data)
         steps = self.steps_per_epoch(data)
-        size = len(dataset) // steps if self.epoch_steps else self.batch_size
+        divides = self.epoch_steps and not self.repeats
+        size = len(dataset) // steps if divides else self.batch_size
         generator = torch.Generator().manual_seed(seed)
         rows = RandomSampler(dataset, num_samples=steps * size, generator=generator)
         batches = BatchSampler(rows, size, drop_last=True)

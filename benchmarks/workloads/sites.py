@@ -25,7 +25,9 @@ from benchmarks.common.data import (
     provided,
     shakespeare,
 )
+from p2pnode.tasks.partition import by_classes
 
+FULL_SIDE = 28
 IMAGE_SIDE = 14
 TRAINING_IMAGES = 6000
 TEST_IMAGES = 3000
@@ -153,6 +155,15 @@ def by_class(seed: int, *, members: int, size: int = 960) -> Sites:
     masks = [labels % members == index for index in range(members)]
     training = [(images[mask][:size], labels[mask][:size]) for mask in masks]
     return Sites(training=training, test=data.held_out)
+
+
+def niid_bench(seed: int, *, classes: int, members: int = 10) -> Sites:
+    """Return all of Fashion-MNIST from 0 to 1, with a few classes per site, as in NIID-Bench."""
+    source = fashion_mnist()
+    images, labels = _pixels(source.training, len(source.training[0]), side=FULL_SIDE)
+    parts = by_classes(labels.numpy(), members, seed, classes)
+    test = _pixels(source.held_out, len(source.held_out[0]), side=FULL_SIDE)
+    return Sites(training=[(images[rows], labels[rows]) for rows in parts], test=test)
 
 
 def characters(seed: int, *, sizes: Sequence[int]) -> Sites:

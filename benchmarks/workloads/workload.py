@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from benchmarks.common.data import Pairs
-from benchmarks.workloads.recipe import Recipe
+from benchmarks.workloads.recipe import Batches, Recipe
 from benchmarks.workloads.sites import Sites
 from benchmarks.workloads.study import Story, calm
 
@@ -42,6 +42,8 @@ class Workload:
         title: Describes the row.
         script: The module in `scripts` that all sites run.
         sites: Takes a seed.
+        batches: How they apply the recipe.
+        shares_gradients: Whether they pass `share_gradients=True`.
         step_s: The duration of a step at the site that trains longest.
         validation_s: The duration of a validation there.
         stop_at: The fraction of their epochs after which all scripts are interrupted.
@@ -65,6 +67,8 @@ class Workload:
     script: str = "final_model"
     recipe: Recipe
     sites: Callable[[int], Sites]
+    batches: Batches = Batches.OWN
+    shares_gradients: bool = False
     step_s: float = 0.05
     validation_s: float = 0.0
     stop_at: float = 1.0

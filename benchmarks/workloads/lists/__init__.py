@@ -4,11 +4,12 @@ from functools import partial
 
 from benchmarks.common.jobs import Measurement
 from benchmarks.workloads import launcher
-from benchmarks.workloads.lists import epochs, harm, long_runs, short, studies
+from benchmarks.workloads.lists import epochs, equal_steps, harm, long_runs, short, studies
 
 LISTS = {
     "epochs": epochs.WORKLOADS,
     "short": short.WORKLOADS,
+    "equal_steps": equal_steps.WORKLOADS,
     "harm": harm.HONEST,
     "mistakes": harm.MISTAKES,
     "studies": studies.WORKLOADS,
