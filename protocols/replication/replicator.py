@@ -205,6 +205,7 @@ class Replicator:
                 # With similar weights, each node may decide to adopt the other's checkpoint.
                 # Serving a checkpoint then would only swap their histories.
                 is_yielding = state.conflict is not None and state.conflict.should_yield
+                is_yielding &= not self._context.model.pace.is_frozen  # It adopts nothing any more.
                 if not is_yielding and self.checkpoints.on_request(state.link.peer, message, turn):
                     self.adoption.request_save()
             case LedgerCheckpointOffer():
