@@ -32,6 +32,7 @@ class Pace:
         has_quorum: False while too few members are present.
         has_end: True if the members are going to end with one model: the run is planned, or the
             swarm's creator has ended it.
+        needs_all_links: True if no step is possible without a link to each member.
     """
 
     phase: Phase = Phase.TRAINING
@@ -47,6 +48,7 @@ class Pace:
     final_sources: tuple[PeerId, ...] = ()
     has_quorum: bool = True
     has_end: bool = False
+    needs_all_links: bool = False
 
     @property
     def has_stopped(self) -> bool:

@@ -317,8 +317,12 @@ class Core:
     def _next_deadline(self, now: float) -> float:
         if self._leaving:
             return math.inf
-        if self._membership.run_members != self._model.pace.members:
-            self._membership.run_members = self._model.pace.members
+        membership = self._membership
+        pace = self._model.pace
+        has_other_needs = membership.needs_all_links != pace.needs_all_links
+        if membership.run_members != pace.members or has_other_needs:
+            membership.run_members = pace.members
+            membership.needs_all_links = pace.needs_all_links
             self._peers_changed = True
         if self._peers_changed or now >= self._peers_due:
             self._peers_due = min(

@@ -81,6 +81,7 @@ class Membership:
 
     Attributes:
         run_members: The number of members in this node's planned run, or 0. The core sets it.
+        needs_all_links: See `Pace`. The core sets it too.
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class Membership:
         self._me = me
         self._limits = limits
         self.run_members = 0
+        self.needs_all_links = False
         self._is_newcomer = not contacts  # Until it has had an active peer.
         self._randomness = randomness
         self._links = links
@@ -347,7 +349,7 @@ class Membership:
             dial_at = max(dial_at, self._next_dial_at())
         if dial_at >= timer_at:
             return timer_at
-        alone = not self._responsive_count
+        alone = self._dials_as_if_alone
         backoff_ends = (self.dialer.next_at(peer, alone=alone) for peer in self._dial_candidates())
         return min(timer_at, max(dial_at, min(backoff_ends, default=math.inf)))
 
@@ -378,6 +380,11 @@ class Membership:
     def _responsive_count(self) -> int:
         """The number of active peers that are not suspected."""
         return len(self.active) - len(self.failure_detector.suspects)
+
+    @property
+    def _dials_as_if_alone(self) -> bool:
+        """A long backoff after an outage would keep all members of such a run waiting."""
+        return not self._responsive_count or (self.needs_all_links and self._needs_peers)
 
     @property
     def _needs_peers(self) -> bool:
@@ -541,7 +548,7 @@ class Membership:
         if count <= 0:
             return
 
-        alone = not self._responsive_count
+        alone = self._dials_as_if_alone
         targets = [
             peer
             for peer in self._dial_candidates()
@@ -569,7 +576,7 @@ class Membership:
             return
         self.address_book.add_unverified(contact, turn.now)
         if (
-            self.dialer.ready(contact.peer, turn.now, alone=not self._responsive_count)
+            self.dialer.ready(contact.peer, turn.now, alone=self._dials_as_if_alone)
             and contact.addresses
         ):
             self.dialer.dial(self.passive.get(contact.peer, contact), turn)

@@ -648,6 +648,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             final_sources=tuple(member.record.author for member in pacing.final_sources),
             has_quorum=self._attendance.has_quorum,
             has_end=bool(pacing.longest_plan) or self._is_ending,
+            needs_all_links=own.is_stepping and self._settings.gradient_bytes > 0,
         )
         if pace != self._announced:
             self._is_outdated |= pace.has_end and not self._has_end

@@ -323,6 +323,17 @@ def test_no_gradient_is_lost_with_a_link(tmp_path: Path) -> None:
     assert {(each.shared_steps, each.skipped) for each in study.statuses.values()} == {(40, 0)}
 
 
+def test_all_links_return_soon_after_a_long_outage(tmp_path: Path) -> None:
+    study = Study(members=4, plan=10)
+
+    async def cut(lab: Lab) -> None:
+        await lab.until(lambda: study.steps[3] >= 2)
+        await lab.machines[3].cut_off(100)
+        await lab.until(lambda: study.steps[3] >= 6, timeout_s=6)
+
+    study.run(tmp_path, cut)
+
+
 def test_a_quorum_goes_on_and_a_latecomer_catches_up(tmp_path: Path) -> None:
     study = Study(members=2, plan=100, differences={2: {"resume_step": 0}})
 
