@@ -22,6 +22,7 @@ from benchmarks.workloads.workload import Links, Workload
 from p2pnode.tasks.images import lenet
 
 SEEDS = (31, 32, 33)
+RELEASED = "three-epochs"  # More would not fit into the five hours of a release.
 RATE_FACTOR = 3
 
 _minilm = epochs.WORKLOADS["minilm"]
@@ -97,7 +98,7 @@ def _in_form(name: str, workload: Workload, form: str) -> Workload:
         workload,
         batches=batches,
         shares_gradients=shares_gradients,
-        seeds=SEEDS if name in SHORT and form in RELEASED_FORMS else [],
+        seeds=SEEDS if name == RELEASED and form in RELEASED_FORMS else [],
         minutes=workload.minutes * RELEASED_FORMS.get(form, 1),
     )
 
@@ -116,7 +117,7 @@ def _niid_bench(classes: int) -> Workload:
         shares_gradients=True,
         slowness=[1.0],
         links=Links(mbit=[1000]),
-        seeds=[41],
+        seeds=[41] if classes == 1 else [],
         minutes=20,
     )
 
