@@ -48,15 +48,15 @@ CLIPS_EARLY = with_hints(
     "remove that, and pass the norm to join() as max_grad_norm, which clips the members' mean",
 )
 IS_CAPPED = with_hints(
-    "warning: today's data cap is nearly used up, so this member trains without shared gradients",
+    "today's data cap is nearly used up, so this member trains without shared gradients",
     "raise data_cap, and start the script again",
 )
 HAS_NO_GRADIENT = with_hints(
-    "warning: this member's gradients keep being missing or not finite, so its data don't count",
+    "this member's gradients keep being missing or not finite, so its data don't count",
     "check its data and its loss",
 )
 HAS_MISSED_STEPS = with_hints(
-    "warning: the other members have gone on without this member's gradients, so it skips steps",
+    "the other members have gone on without this member's gradients, so it skips steps",
     "unless it was cut off, give all sites equally long epochs, and the same calls of mean()",
 )
 
@@ -127,7 +127,6 @@ class GradientHook(StepHook):
         self._attempt = object()  # Identifies the latest call of `before_step`.
         self._empty_steps = 0
         self._was_level = False  # Whether a step has been shared since this start.
-        self._warnings: set[str] = set()
         self._timing = _Timing(plan=planned.plan, size=code.size)
         self._hooks = self.install()
 
@@ -207,17 +206,12 @@ class GradientHook(StepHook):
             self._was_level = True
             self._empty_steps = 0 if result.has_own else self._empty_steps + 1
         if self._empty_steps >= min(EMPTY_STEPS_MAX, self._planned.plan):
-            self._warn_once(HAS_NO_GRADIENT)
+            self._planned.warn_once(HAS_NO_GRADIENT)
         if result.kind is StepKind.MISSED and self._was_level:
-            self._warn_once(HAS_MISSED_STEPS)
+            self._planned.warn_once(HAS_MISSED_STEPS)
         if result.kind is StepKind.CAPPED:
-            self._warn_once(IS_CAPPED)
+            self._planned.warn_once(IS_CAPPED)
         return result
-
-    def _warn_once(self, warning: str) -> None:
-        if warning not in self._warnings:
-            self._warnings.add(warning)
-            notify(warning)
 
     def _watch_for_clipping(self, trained: Sequence[Tensor], loss_scale: float) -> None:
         if (norms := self._norms) is None:

@@ -87,7 +87,7 @@ class PlannedRun:
         """Return True if the loop must wait for other members, or for their updates."""
         steps = self._loop.steps
         if steps > self.plan:
-            self._warn_once(
+            self.warn_once(
                 f"the loop has exceeded its plan of {self.plan:,} steps, so its steps count only "
                 "until another member finishes; pass the number of all calls of step() as steps="
             )
@@ -129,10 +129,10 @@ class PlannedRun:
                 call = CallMean(f"{layout} {first}", weight, part)
                 returned = self._call(node, call)
                 if not returned.callers:
-                    self._warn_once(RESULT_UNKNOWN if math.isnan(unknown[0]) else RESULT_REPEATED)
+                    self.warn_once(RESULT_UNKNOWN if math.isnan(unknown[0]) else RESULT_REPEATED)
                     return unknown
                 if returned.is_repeated:
-                    self._warn_once(RESULT_REPEATED)
+                    self.warn_once(RESULT_REPEATED)
                 if returned.values and returned.other_callers and not returned.unmatched:
                     self._warn_of_unequal_means(returned)
                 result += returned.values
@@ -145,7 +145,7 @@ class PlannedRun:
         is_partial = returned.callers == fewer
         if is_partial or not self.has_unequal_means:
             subject = "this mean covers" if is_partial else "an earlier mean covered"
-            self._warn_once(
+            self.warn_once(
                 with_hints(
                     f"{subject} only {fewer} of {more} members, so it is not comparable: a score "
                     "can rise while the model forgets a site",
@@ -189,7 +189,7 @@ class PlannedRun:
         if attempt + 1 < COMPARISONS_MAX:
             self._pause(FIRST_PAUSE_S * 2**attempt)
         else:
-            self._warn_once("updates are still in transit, so members evaluate different models")
+            self.warn_once("updates are still in transit, so members evaluate different models")
         return False
 
     def compare(self, layout: str, values: Sequence[float]) -> Comparison:
@@ -215,12 +215,12 @@ class PlannedRun:
                 return
             result = self._call(node, StateDigest("loaded", _digest(outcome.digest.encode())))
             if not result.callers:
-                self._warn_once(
+                self.warn_once(
                     "this member has missed the end, so the weights that its script has loaded may "
                     "differ from the others'; compare the digests in their last lines"
                 )
             elif not result.is_unanimous:
-                self._warn_once(
+                self.warn_once(
                     "members have loaded different weights after their last step; a script that "
                     "keeps its best weights must also restore them after a restart"
                 )
@@ -231,14 +231,14 @@ class PlannedRun:
         """Like `_ask`, and warn of members that did not contribute."""
         result = self._ask(node, call)
         if result.unmatched:
-            self._warn_once(
+            self.warn_once(
                 f"{printable(list_names(result.unmatched))} made no matching call of epoch(), "
                 "mean() or shared(wait=True), so members may decide differently and save different "
                 "models; all must train for the same number of epochs, and make the same calls, "
                 "with the same shapes"
             )
         if result.non_finite:
-            self._warn_once(
+            self.warn_once(
                 f"{printable(list_names(result.non_finite))} passed NaN or infinity to mean(); all "
                 "members leave out such values, and get NaN only if no other value remains"
             )
@@ -267,7 +267,8 @@ class PlannedRun:
             return GradientsGathered(StepKind.OWN)
         return answer.result()
 
-    def _warn_once(self, warning: str) -> None:
+    def warn_once(self, warning: str) -> None:
+        """Print a warning, unless it was printed before."""
         if warning not in self._warnings:
             self._warnings.add(warning)
             notify(f"warning: {warning}")

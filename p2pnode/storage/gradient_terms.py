@@ -77,7 +77,7 @@ def read_terms(directory: Path) -> GradientTerms | None:
     """Return the terms of the run in `directory`, or None unless its members share gradients."""
     # A daemon whose download has failed has only the run's header, and its own weights.
     for name in (INITIAL_WEIGHTS_FILE, METADATA_FILE):
-        with suppress(OSError, ValueError, KeyError, msgspec.MsgspecError):
+        with suppress(OSError, ValueError, KeyError, RecursionError, msgspec.MsgspecError):
             text = read_entries(directory / name)[HEADER_KEY]
             return msgspec.json.decode(text, type=GradientTerms)
     return None

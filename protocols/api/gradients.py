@@ -46,14 +46,12 @@ class GradientStatus:
     """What `share_gradients` has done since the node's start.
 
     Attributes:
-        recipients: The names of the members to which gradients were sent.
         shared_steps: Steps on the members' mean.
         missed_steps: Steps without a gradient, while this member was catching up.
         skipped: Gradients of any member that were left out, because it had none to send.
         invalid: Those that were left out as malformed or not finite.
     """
 
-    recipients: tuple[str, ...] = ()
     shared_steps: int = 0
     missed_steps: int = 0
     skipped: int = 0

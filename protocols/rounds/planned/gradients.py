@@ -53,7 +53,10 @@ _UINT32_MAX = (1 << 32) - 1
 
 @message(36)
 class GradientPart(Message):
-    """The bytes of a `Gradient` from `offset` on. An empty gradient has one part, without data."""
+    """The bytes of a `Gradient` from `offset` on. Only the last part is shorter than a chunk.
+
+    An empty gradient has one part, without data.
+    """
 
     MAY_BE_LARGE = True
 
@@ -100,13 +103,9 @@ class GradientExchange:
     Args:
         size: The bytes of a gradient, or 0 unless this member's user has asked to share them.
         context: The mode's context.
-
-    Attributes:
-        is_capped: True while the data cap allows no large transfers.
     """
 
     def __init__(self, size: int, context: ModeContext) -> None:
-        self.is_capped = False
         self._size = size
         self._context = context
         self._channels: dict[PeerId, _Channel] = {}
@@ -129,11 +128,13 @@ class GradientExchange:
     def on_part(self, peer: PeerId, part: GradientPart) -> bool:
         """Store a part of a member's gradient. Return True if that has completed it."""
         channel = self._channels.setdefault(peer, _Channel())
+        if part.offset and part.step in channel.received:  # The rest of a malformed gradient.
+            return False
         if not part.offset or part.step != channel.arriving:
             channel.arriving = part.step
             channel.buffer.clear()
-        is_next = part.offset == len(channel.buffer) and len(part.data) <= self._size - part.offset
-        if is_next and part.data:
+        length = min(CHUNK_BYTES, self._size - len(channel.buffer))
+        if part.offset == len(channel.buffer) and len(part.data) == length:
             channel.buffer += part.data
             if len(channel.buffer) < self._size:
                 return False
@@ -158,7 +159,7 @@ class GradientExchange:
             self._counts = replace(self._counts, skipped=self._counts.skipped + 1)
             return b""
         scales = np.frombuffer(data, "<f4", count=len(data) // BLOCK_BYTES)
-        if np.isfinite(scales).all() and np.abs(scales).max() <= SCALE_MAX:
+        if np.abs(scales).max() <= SCALE_MAX:  # False for NaN.
             return data
         self._count_invalid()
         return b""
@@ -175,8 +176,6 @@ class GradientExchange:
 
         Steps before `first_step` don't count; see `Pacing`.
         """
-        if not self._size:
-            return
         computed = self._computed
         is_counted = own.is_stepping and own.steps >= first_step and not own.has_stopped_sharing
         if computed is not None and computed.step not in self._kept:
@@ -189,9 +188,8 @@ class GradientExchange:
         if computed is None:
             return
         if not is_counted:
-            self._answer(
-                GradientsGathered(StepKind.CAPPED if self.is_capped else StepKind.OWN), turn
-            )
+            kind = StepKind.OWN if self._context.server.bulk else StepKind.CAPPED
+            self._answer(GradientsGathered(kind), turn)
         elif self._has_missed(computed.step, expected):
             self._counts = replace(self._counts, missed_steps=self._counts.missed_steps + 1)
             self._answer(GradientsGathered(StepKind.MISSED), turn)
@@ -297,8 +295,7 @@ class GradientExchange:
 
     def status(self) -> GradientStatus | None:
         """Return the counts, or None unless this member shares gradients."""
-        recipients = tuple(sorted(self._recipients.values()))
-        return replace(self._counts, recipients=recipients) if self._size else None
+        return self._counts if self._size else None
 
 
 def _sharing(members: Iterable[Member]) -> list[Member]:

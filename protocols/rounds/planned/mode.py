@@ -148,7 +148,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             MeanCalled,
             DigestStated,
             GradientComputed,
-            BulkAllowed,
+            BulkAllowed,  # A data cap ends the sharing of gradients.
             Finish,
             Proceed,
             EndRun,
@@ -281,8 +281,6 @@ class ProgressMode(RecordStore[ProgressRecord]):
                 self._own = self._collective.begin(own, event, turn)
             case GradientComputed():
                 self._gradients.on_computed(event)
-            case BulkAllowed(bulk):
-                self._gradients.is_capped = not bulk
             case Finish(will_resume=False):
                 reason = own.end_reason or EndReason.DONE
                 self._own = replace(own, end_reason=reason, call=(), question=())
@@ -549,7 +547,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             self._gradients.update(self._own, expected, turn, first_step=self._pacing.first_step)
 
     def _with_sharing(self, own: ProgressRecord) -> ProgressRecord:
-        has_stopped = self._gradients.is_capped or self._model.setup_check is SetupCheck.FAILED
+        has_stopped = not self._context.server.bulk or self._model.setup_check is SetupCheck.FAILED
         return replace(own, has_stopped_sharing=has_stopped and self._settings.gradient_bytes > 0)
 
     # The phase

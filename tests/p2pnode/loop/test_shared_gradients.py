@@ -167,7 +167,7 @@ def test_members_step_on_their_weighted_mean_and_announce_their_recipients(tmp_p
     machines = study.run(tmp_path)
     assert_first_step(study, 0, pooled_step([0, 1, 2]))
     assert all(torch.equal(study.weights[0], each) for each in study.weights.values())
-    assert study.statuses[0] == GradientStatus(recipients=("member1", "member2"), shared_steps=20)
+    assert study.statuses[0] == GradientStatus(shared_steps=20)
     assert all(
         name in "".join(printed(machines[:1], "gradients")) for name in ("member1", "member2")
     )

@@ -14,6 +14,7 @@ from p2pnode.protocols.api.gradients import BLOCK_SIZE, GradientStatus, StepKind
 from p2pnode.protocols.rounds.planned.gradients import STEPS_KEPT, GradientPart
 from p2pnode.protocols.rounds.planned.mode import ProgressMode, ProgressSettings
 from p2pnode.protocols.rounds.planned.status import ProgressStatus
+from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 from tests.protocols.rounds.planned.test_progress import CALL, PLAN, message
 from tests.support.core import Bench, identity
 
@@ -24,6 +25,7 @@ def gradient(scale: float) -> bytes:
 
 OWN = gradient(1.0)
 THEIRS = gradient(2.0)
+LARGE = bytes(len(OWN) * (CHUNK_BYTES // len(OWN) + 1))  # It has two parts.
 
 
 class Sharing(Bench):
@@ -56,12 +58,19 @@ class Sharing(Bench):
 
 
 def test_a_step_waits_until_all_parts_have_arrived() -> None:
-    bench = Sharing()
+    bench = Sharing(gradient_bytes=len(LARGE))
     bench.compute()
-    bench.send(THEIRS[:100])
+    bench.send(LARGE[:CHUNK_BYTES])
     assert not bench.results
-    bench.send(THEIRS[100:], offset=100)
-    assert bench.gathered == {OWN, THEIRS}
+    bench.send(LARGE[CHUNK_BYTES:], offset=CHUNK_BYTES)
+    assert bench.gathered == {OWN, LARGE}
+
+
+def test_the_rest_of_a_malformed_gradient_is_not_counted_again() -> None:
+    bench = Sharing(gradient_bytes=len(LARGE))
+    bench.send(LARGE[:100])
+    bench.send(LARGE[CHUNK_BYTES:], offset=CHUNK_BYTES)
+    assert bench.counts.invalid == 1
 
 
 @pytest.mark.parametrize(
@@ -71,6 +80,7 @@ def test_a_step_waits_until_all_parts_have_arrived() -> None:
         (gradient(-math.inf), 0),
         (gradient(1e38), 0),
         (THEIRS + b"\0", 0),
+        (THEIRS[:-1], 0),
         (THEIRS[1:], 1),
         (b"", 1 << 31),
     ],
