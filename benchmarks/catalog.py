@@ -5,7 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 
-from benchmarks import BenchmarkError, claims, methods, open_ended, seconds, standard, waits
+from benchmarks import (
+    BenchmarkError,
+    ablations,
+    claims,
+    methods,
+    open_ended,
+    seconds,
+    standard,
+    waits,
+)
 from benchmarks.common.jobs import Measurement
 from benchmarks.common.records import Runs
 from benchmarks.rivals import report as rivals_report
@@ -17,6 +26,7 @@ RELEASE_MINUTES_MAX = 300  # On two cores.
 
 MEASUREMENTS = [
     *lists.MEASUREMENTS,
+    *ablations.MEASUREMENTS,
     *waits.MEASUREMENTS,
     *claims.MEASUREMENTS,
     *methods.MEASUREMENTS,
@@ -32,6 +42,7 @@ MEASUREMENTS = [
 TABLES: dict[str, Callable[[Mapping[str, Runs]], str]] = {
     **dict.fromkeys(lists.LISTS, report.score_table),
     "real": report.cross_check_table,
+    "ablations": ablations.table,
     "waits": waits.table,
     "claims": claims.table,
     "methods": methods.table,

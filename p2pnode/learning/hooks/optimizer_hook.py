@@ -111,11 +111,6 @@ class OptimizerHook(StepHook):
         known = sum(size for name, size in sizes.items() if name in self._peak_rates)
         return known >= KNOWN_SHARE_MIN * sum(sizes.values()) and not self._has_batch_statistics
 
-    @property
-    def has_frozen_norms(self) -> bool:
-        """True if the model has BatchNorm, all in evaluation mode. Its drift is hard to measure."""
-        return bool(self._norms) and not self._has_batch_statistics
-
     def gradient_scale(self) -> float:
         """Return the mean gradient that moves a parameter by 1 in a step at the highest rate.
 

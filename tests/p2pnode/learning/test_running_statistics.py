@@ -171,11 +171,9 @@ def test_gradients_are_clipped_only_after_the_freeze(kind: Any) -> None:
     with hook.install():
         assert [norm_in_step(norm) for norm in [1, 1, 1, 7] + [2.5] * 20][3] == 7
         assert not (hook.can_correct)
-        assert not (hook.has_frozen_norms)
         frozen(model)
         clipped = [norm_in_step(norm) for norm in (1, 100, 100)]
         assert hook.can_correct == (kind is torch.optim.SGD)
-        assert hook.has_frozen_norms
     assert clipped == pytest.approx([1, CLIP_FACTOR * 2.5, CLIP_FACTOR * 2.5])
 
 

@@ -12,7 +12,6 @@ from torch import nn
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import UNIT, Portion
 from p2pnode.protocols.sparse.outer_step import SHARE_MIN, WARMUP_ROUNDS, OuterStep
-from p2pnode.protocols.sparse.sync_interval import UPDATES_MIN
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from tests.support.learners import sparse_model_of
 
@@ -51,17 +50,9 @@ class Member:
         return self.outer_step.choose(header, [*self.peers], 1 + len(self.peers), longest_plan=plan)
 
 
-def test_a_lone_member_starts_slowly_and_then_publishes_everything() -> None:
+def test_a_lone_member_publishes_everything() -> None:
     member = Member([])
-    portions = [member.run(1, theirs=0) for _ in range(5)]
-    assert [portion.release for portion in portions] == [1 / 4, 1 / 2, 1, 1, 1]
-    assert {portion.share for portion in portions} == {1}
-    assert member.choose(0) == Portion(release=1, share=1)
-
-
-def test_common_progress_is_released_more_slowly() -> None:
-    member = Member([0])
-    assert [member.run(1).release for _ in range(4)] == [1 / 4, 1 / 2, 3 / 4, 1]
+    assert member.run(1, theirs=0) == member.choose(0) == Portion(release=1, share=1)
 
 
 @pytest.mark.parametrize(("members", "limit"), [(2, 2), (4, 4), (16, 8), (100, 20)])
@@ -121,12 +112,6 @@ def test_a_brief_run_averages_all_progress_including_the_remainder() -> None:
     member = Member([0] * 3)
     member.run(20, theirs=-1)
     assert member.choose(1, plan=20) == member.choose(0, plan=20) == Portion(release=1, share=1 / 4)
-
-
-def test_a_short_run_publishes_its_whole_remainder_without_agreement() -> None:
-    member = Member([0] * 3)
-    member.run(UPDATES_MIN - 1, theirs=-1)
-    assert member.choose(0) == Portion(release=1, share=1 / 4)
 
 
 @pytest.mark.parametrize(

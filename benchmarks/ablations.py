@@ -1,0 +1,190 @@
+"""Does each special case of Algorithms 2 and 3 earn its place?
+
+A row switches one off in the product, on the workload that needs it. Both runs have the same seed.
+A score is the worst member's accuracy in percent.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from statistics import fmean
+from unittest.mock import patch
+
+from torch.optim import SGD, Adagrad, Adam
+
+from benchmarks import open_ended
+from benchmarks.common.jobs import Measurement
+from benchmarks.common.records import Record, Runs, cell, markdown
+from benchmarks.common.simulation import simulate
+from benchmarks.scores.runs import DISJOINT, RUNS, WITH_SGD
+from benchmarks.workloads import recipe, sites
+from benchmarks.workloads.launcher import Launch
+from benchmarks.workloads.lists import epochs, harm, long_runs, short
+from benchmarks.workloads.member import Start
+from benchmarks.workloads.sites import Split
+from benchmarks.workloads.study import one_site
+from benchmarks.workloads.workload import Workload
+from p2pnode.protocols.sparse.outer_step import OuterStep
+from p2pnode.protocols.wire.identity import PeerId
+
+OUTER = "p2pnode.protocols.sparse.outer_step"
+DRIFT = "p2pnode.protocols.sparse.drift"
+VOTE = "p2pnode.learning.sparse.vote"
+STALL_S = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class Ablation:
+    """`score` takes a seed. `value` replaces the dotted `name`, which switches the case off."""
+
+    score: Callable[[int], float]
+    name: str
+    value: object
+    minutes: float = 1.0
+
+
+def measure(ablation: Ablation, seed: int) -> Record:
+    """Return the scores with and without the special case."""
+    usual = ablation.score(seed)
+    # A property hides an attribute that only the instances have.
+    with patch(ablation.name, ablation.value, create=isinstance(ablation.value, property)):
+        without = ablation.score(seed)
+    return {"with": usual, "without": without, "gain": usual - without}
+
+
+def table(results: Mapping[str, Runs]) -> str:
+    """Return both scores, and their paired difference."""
+    columns = ("with", "without", "gain")
+    rows = [
+        [f"`{name}`", *(cell(runs, each) for each in columns)] for name, runs in results.items()
+    ]
+    return markdown(["special case", *columns], rows)
+
+
+# Workloads
+
+
+def _worst_file(workload: Workload, seed: int) -> float:
+    return Launch(workload, seed).run()["worst_file"]
+
+
+def _scripts(workload: Workload) -> Callable[[int], float]:
+    return partial(_worst_file, workload)
+
+
+def _daemons(seed: int, *, scored_from: float = 1.0, **keys: object) -> float:
+    """Return the mean score from a fraction of the run on."""
+    series = simulate(seed=seed, **keys)["swarm"].series
+    return 100 * fmean(each.accuracy_min for each in series if each.t >= scored_from * series[-1].t)
+
+
+def _slow_link(seed: int) -> float:
+    return RUNS["slow-link"](seed)["accuracy"]
+
+
+def _suddenly_slow(seed: int) -> float:
+    figures = open_ended.measure(open_ended.CASES["suddenly-slow"], seed)
+    return min(figures["first"], figures["distant"])
+
+
+CONSTANT_RATE = Workload(
+    title="IID data, 500 steps of Adam at a constant rate",
+    recipe=replace(epochs.MLP, optimizer=partial(Adam, lr=3e-3, fused=True), epochs=1),
+    sites=partial(sites.drawn, source=sites.clothes, split=Split.SIMILAR, sizes=[16_000] * 3),
+)
+TWO_CLASSES = Workload(
+    title="five sites with two classes each, SGD at a constant rate",
+    recipe=replace(
+        epochs.MLP, optimizer=partial(SGD, lr=0.02, momentum=0.9, fused=True), epochs=12
+    ),
+    sites=partial(sites.by_class, members=5),
+)
+TEXT_PAIR = Workload(
+    title="a pair with IID text, sizes 1:3",
+    recipe=replace(long_runs.TEXT, epochs=4),
+    sites=partial(sites.characters, sizes=[1600, 4800]),
+    step_s=0.015,
+    slowness=[1.0],
+)
+OTHER_OPTIMIZER = Workload(
+    title="disjoint classes, and one site with Adagrad, whose drift can't be corrected",
+    recipe=replace(epochs.MLP, epochs=5),
+    sites=partial(sites.by_class, members=3),
+    story=one_site(Start(change_recipe=partial(replace, optimizer=partial(Adagrad, lr=0.02)))),
+)
+STALLED_DEVICE = Workload(
+    title="open-ended, disjoint classes; one device stands still, and stops early",
+    script="open_ended",
+    recipe=replace(WITH_SGD, schedule=recipe.constant, epochs=20),
+    sites=partial(DISJOINT, sizes=[960] * 3),
+    slowness=[1.0],
+    story=one_site(Start(event=lambda *_: time.sleep(STALL_S), event_at=0.25, stop_at=0.5)),
+)
+
+_few = partial(_daemons, task="digits", fidelity="faithful", nodes=4)
+_three_classes = partial(_few, split="classes", node_classes=3, scored_from=0.5)
+_crowd = partial(_daemons, task="digits", fidelity="fast", step_s=0.2)
+_high_rate = partial(_few, steps=50, alpha=0.5, step_s=0.2)
+_one_slow = partial(_three_classes, slowness=[1, 1, 1, 5], seconds=20.0, evaluate_s=2.0)
+_restarts = partial(_three_classes, on_share=0.85, on_s=30.0, seconds=100.0, evaluate_s=4.0)
+_hundred_start = partial(_crowd, nodes=100, start_s=0.5, seconds=12.0, evaluate_s=6.0)
+_tiny_shards = partial(_crowd, nodes=40, alpha=0.5, seconds=40.0, evaluate_s=20.0)
+_lenet = partial(
+    _daemons,
+    scenario="niid_bench",
+    arms={"swarm": {"split": "classes", "node_classes": 1}},
+    baselines=[],
+)
+
+
+# Switches
+
+
+def _always(value: object) -> property:
+    return property(lambda _: value, lambda *_: None)
+
+
+def _has_one_vote(rule: OuterStep, peers: Collection[PeerId], *, votes: bool) -> bool:
+    return bool(peers) and (votes or any(rule.header_of(peer).votes for peer in peers))
+
+
+_constant_rate = _scripts(CONSTANT_RATE)
+_few_steps = _scripts(epochs.WORKLOADS["few-steps"])
+_disjoint = _scripts(epochs.WORKLOADS["disjoint"])
+
+ABLATIONS = {
+    "short-rounds": Ablation(_constant_rate, f"{OUTER}.SHORT_ROUND_EXPONENT", 0),
+    "crowd-release": Ablation(_hundred_start, f"{OUTER}.CROWD_UPDATES", 0),
+    "speed": Ablation(_scripts(harm.HONEST["unequal"]), f"{OUTER}.SPEED_RATIO_MAX", 1.0),
+    "brief-plan": Ablation(_few_steps, f"{OUTER}.is_brief", lambda _: False),
+    "remainder": Ablation(_constant_rate, f"{OUTER}.OuterStep.agreement", _always(1.0)),
+    "share-limit": Ablation(_one_slow, f"{OUTER}.CORRECTED_SHARE_MAX", math.inf),
+    "gradient-scale": Ablation(_disjoint, f"{OUTER}.SCALE_RATIO_MAX", 1.0),
+    "steadiness": Ablation(_lenet, f"{OUTER}.DAMPING_MIN", 1.0, minutes=20),
+    "first-stride": Ablation(
+        _lenet, f"{OUTER}.OuterStep._has_corrected", _always(True), minutes=20
+    ),
+    "cooldown": Ablation(_scripts(TWO_CLASSES), f"{OUTER}.COOLDOWN_FRACTION", 1e-9),
+    "planned-gain": Ablation(_slow_link, f"{DRIFT}.PLANNED_FACTOR", 1.0),
+    "short-plan": Ablation(_high_rate, f"{DRIFT}.FULL_MOMENTUM_PLAN", 1),
+    "stall": Ablation(_scripts(STALLED_DEVICE), f"{DRIFT}.STALL_FACTOR", math.inf),
+    "shedding": Ablation(_restarts, f"{DRIFT}.SHEDDING", 0.0),
+    "leak": Ablation(_restarts, f"{DRIFT}.LEAK", 0.0),
+    "residual-decay": Ablation(_scripts(short.WORKLOADS["clip"]), f"{DRIFT}.RESIDUAL_DECAY", 1.0),
+    "uncorrected": Ablation(_scripts(OTHER_OPTIMIZER), f"{DRIFT}._Plan.uncorrected", _always(())),
+    "round-growth": Ablation(_suddenly_slow, f"{VOTE}.ROUND_GROWTH_MAX", math.inf),
+    "crowd-vote": Ablation(_tiny_shards, f"{VOTE}.CROWD_MEMBERS_MIN", math.inf),
+    "pair-votes": Ablation(_scripts(TEXT_PAIR), f"{OUTER}.OuterStep.has_quorum", _has_one_vote),
+    "lasting-vote": Ablation(_restarts, f"{VOTE}.DriftVote._has_different_data", _always(False)),
+}
+
+MEASUREMENTS = [
+    Measurement(
+        name=f"ablations/{name}", run=partial(measure, each), seeds=[], minutes=each.minutes
+    )
+    for name, each in ABLATIONS.items()
+]
