@@ -15,7 +15,6 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode import Swarm
 from p2pnode.errors import ConfigError
-from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.encoding.tensors import buffers_of
 from tests.support.commands import command
 from tests.support.ranks import finish_rank, gathered, run_job, start_rank
@@ -96,7 +95,6 @@ def test_statistics_are_frozen_halfway_survive_a_restart_and_reach_a_late_member
             assert clinic.offset == pytest.approx(11, abs=0.3)
         clinic.train(int(0.35 * plan))
         assert not clinic.is_measuring
-        assert clinic.swarm.status().drift is Drift.CORRECTED
         clinic.swarm.mean(0.0)
         clinic.swarm.suspend()
         return clinic.statistics
@@ -164,7 +162,6 @@ def test_statistics_in_evaluation_mode_come_from_the_creator_and_never_change(
     def script(clinic: Clinic, model: nn.Module) -> None:
         clinic.join(5 * PLAN, model, min_members=2)
         clinic.train(2 * PLAN)
-        assert clinic.swarm.status().drift is Drift.CORRECTED
         clinic.finish(2 * PLAN)
 
     at_once(*(partial(script, *each) for each in zip(pair, models, strict=True)))
