@@ -1,11 +1,16 @@
-"""The `p2pnode dashboard` command."""
+"""The `p2pnode dashboard` command, and a way for other commands to start it as a child process."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import os
 import secrets
-from collections.abc import Sequence
-from contextlib import suppress
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -13,13 +18,18 @@ import typer
 
 from p2pnode.cli.options import AsJson, ConfigFile, DataDirs, node_directory
 from p2pnode.cli.render import Screen
+from p2pnode.config.loading import child_environment
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.signals import STOP_SIGNALS
+from p2pnode.signals import PARENT_SIGNAL, STOP_SIGNALS, ignore_job_signals, starting_helper
 from p2pnode.storage.durable import write_atomically
 
 if TYPE_CHECKING:
     from p2pnode.monitoring.dashboard.address import DashboardAddress
 
+log = logging.getLogger("p2pnode.run")
+
+EXIT_TIMEOUT_S = 3.0
+NICENESS = 10  # The dashboard must not take CPU time from training.
 TOKEN_FILE = "dashboard.token"  # noqa: S105 - saved, so that bookmarks survive a restart
 TOKEN_CHARACTERS = 22
 
@@ -36,6 +46,7 @@ def dashboard(
         ),
     ] = None,
     as_json: AsJson = False,
+    until_stdin_closes: Annotated[bool, typer.Option("--until-stdin-closes", hidden=True)] = False,
 ) -> None:
     """Show connections and learning curves in a browser.
 
@@ -46,23 +57,98 @@ def dashboard(
 
     found = find_directories(directories or [node_directory(file=config)])
     address = DashboardAddress() if listen is None else DashboardAddress.parse(listen)
-    asyncio.run(_serve(found, address, Screen(as_json)))
+    asyncio.run(_serve(found, address, Screen(as_json), until_stdin_closes=until_stdin_closes))
 
 
-async def _serve(directories: Sequence[Path], address: DashboardAddress, screen: Screen) -> None:
+async def _serve(
+    directories: Sequence[Path],
+    address: DashboardAddress,
+    screen: Screen,
+    *,
+    until_stdin_closes: bool,
+) -> None:
     from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
     from p2pnode.monitoring.dashboard.server import DashboardServer
 
     stop_requested = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in STOP_SIGNALS:
+    for number in (PARENT_SIGNAL,) if until_stdin_closes else STOP_SIGNALS:
         loop.add_signal_handler(number, stop_requested.set)
 
+    if until_stdin_closes:
+        ignore_job_signals()
+        os.nice(NICENESS)
+        stop_when_stdin_closes()
     async with DashboardServer(
         LocalNodes(directories), address, load_token(directories[0])
     ) as server:
-        screen.answer({"url": server.url, "data_dirs": list(map(str, directories))}, server.url)
+        text = f"watch it at {server.url}" if until_stdin_closes else server.url
+        screen.answer(
+            {"url": server.url, "data_dirs": [str(directory) for directory in directories]}, text
+        )
         await stop_requested.wait()
+
+
+def stop_when_stdin_closes() -> None:
+    """Stop when the parent process closes this process's stdin, which even SIGKILL causes."""
+
+    def wait() -> None:
+        while os.read(0, 4096):
+            pass
+        os.kill(os.getpid(), PARENT_SIGNAL)
+
+    threading.Thread(target=wait, name="until-stdin-closes", daemon=True).start()
+
+
+@contextmanager
+def dashboard_process(directory: Path, address: str | None) -> Iterator[Callable[[], None]]:
+    """Yield a function that starts a dashboard for the node in `directory`.
+
+    The dashboard runs in a child process, which ends with this context. If `address` is None, the
+    function does nothing.
+
+    Raises:
+        ConfigError: `address` is invalid.
+    """
+    if address is None:
+        yield lambda: None
+        return
+    from p2pnode.monitoring.dashboard.address import DashboardAddress
+
+    DashboardAddress.parse(address)
+    started: list[subprocess.Popen[bytes]] = []
+
+    def start() -> None:
+        flags = ("--data-dir", str(directory), "--listen", address, "--until-stdin-closes")
+        argv = (sys.executable, "-P", "-m", "p2pnode", "dashboard", *flags)
+        with starting_helper():
+            process = subprocess.Popen(
+                argv,
+                stdin=subprocess.PIPE,
+                stdout=2,
+                start_new_session=True,
+                env=child_environment(),
+            )
+        started.append(process)
+        threading.Thread(
+            target=_log_failure, args=(process,), name="dashboard", daemon=True
+        ).start()
+
+    try:
+        yield start
+    finally:
+        for process in started:
+            assert process.stdin is not None
+            process.stdin.close()  # This asks it to exit.
+            try:
+                process.wait(EXIT_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                process.kill()
+
+
+def _log_failure(process: subprocess.Popen[bytes]) -> None:
+    if status := process.wait():
+        log.warning("the dashboard exited with status %d; the node continues without it", status)
 
 
 def load_token(directory: Path) -> str:

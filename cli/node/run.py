@@ -13,7 +13,6 @@ import os
 import shlex
 import signal
 import stat
-import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -24,8 +23,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.cli.argv import read_invitations
+from p2pnode.cli.node.dashboard import dashboard_process, stop_when_stdin_closes
 from p2pnode.cli.node_options import load_config, with_node_flags
-from p2pnode.cli.options import AsJson, ConfigFile
+from p2pnode.cli.options import AsJson, ConfigFile, Dashboard
 from p2pnode.cli.render import Screen
 from p2pnode.config.config import DEFAULT_SWARM, Config, command
 from p2pnode.config.invitation import decode
@@ -121,6 +121,7 @@ def init(as_json: AsJson = False, **flags: Any) -> None:
 @with_node_flags
 def run(
     config: ConfigFile = None,
+    dashboard: Dashboard = None,
     as_json: AsJson = False,
     until_stdin_closes: Annotated[bool, typer.Option("--until-stdin-closes", hidden=True)] = False,
     **flags: Any,
@@ -138,42 +139,34 @@ def run(
     os.environ.pop("P2PNODE_JOIN", None)  # The training process needs no invitation.
     signal.signal(PARENT_SIGNAL, signal.default_int_handler)
     if until_stdin_closes:
-        _stop_when_stdin_closes()
+        stop_when_stdin_closes()
     log_to_stderr(settings.log_level)
     warn_of_dropped_settings(settings)
     # Ctrl-C raises while the daemon loads, and if it is pressed again while the daemon stops.
     with suppress(KeyboardInterrupt):
-        _serve(settings, Screen(as_json))
+        _serve(settings, Screen(as_json), dashboard=dashboard)
     ignore((*STOP_SIGNALS, PARENT_SIGNAL))  # Nothing is left to stop.
 
 
-def _serve(settings: Config, screen: Screen) -> None:
+def _serve(settings: Config, screen: Screen, *, dashboard: str | None) -> None:
     from p2pnode.node.daemon import run_daemon
 
-    def ready(node: Node) -> None:
-        # Save the flags as given. The data directory has what the swarm decides.
-        save_start_settings(settings)
-        _try_to_announce(node, screen)
+    with dashboard_process(settings.data_dir, dashboard) as show:
 
-    try:
-        asyncio.run(run_daemon(settings, ready))
-    except InUseError as error:
-        if error.is_other_job:
-            raise
-        stop = command("stop", settings.data_dir)
-        message = f"{error}, or stop that node with {stop}"
-        raise ConfigError(message, code=error.code, subject=error.subject) from None
+        def ready(node: Node) -> None:
+            # Save the flags as given. The data directory has what the swarm decides.
+            save_start_settings(settings)
+            _try_to_announce(node, screen)
+            show()
 
-
-def _stop_when_stdin_closes() -> None:
-    """Stop when the parent process closes this process's stdin, which even SIGKILL causes."""
-
-    def wait() -> None:
-        while os.read(0, 4096):
-            pass
-        os.kill(os.getpid(), PARENT_SIGNAL)
-
-    threading.Thread(target=wait, name="until-stdin-closes", daemon=True).start()
+        try:
+            asyncio.run(run_daemon(settings, ready))
+        except InUseError as error:
+            if error.is_other_job:
+                raise
+            stop = command("stop", settings.data_dir)
+            message = f"{error}, or stop that node with {stop}"
+            raise ConfigError(message, code=error.code, subject=error.subject) from None
 
 
 def _try_to_announce(node: Node, screen: Screen) -> None:
