@@ -159,6 +159,8 @@ def _format_activity(status: NodeStatus) -> str:
         return status.state
     if status.paused:
         return "not publishing" if status.is_custom_loop else "paused"
+    if status.active and status.active.idle:
+        return f"{'offline' if status.is_custom_loop else 'idle'} until {status.active.until}"
     if status.trainer.state in _TRAINER_STATES:
         return _TRAINER_STATES[status.trainer.state]
     if status.privacy and status.privacy.state is PrivacyState.SPENT:
@@ -420,6 +422,11 @@ def _traffic_rows(status: NodeStatus) -> Iterator[Row]:
     rates = {"upload": status.rates.upload, "download": status.rates.download}
     if limits := [f"{direction} {size(rate)}/s" for direction, rate in rates.items() if rate]:
         yield "rate limit", ", ".join(limits)
+    if active := status.active:
+        yield (
+            "active",
+            f"{active.hours}; {'idle' if active.idle else 'active'} until {active.until}",
+        )
     if status.fetches:
         yield "fetching", _format_downloads(status.fetches)
 

@@ -22,6 +22,7 @@ import msgspec
 
 from p2pnode.config import invitation
 from p2pnode.config.addresses import ADDRESS_KEYS, split_addresses
+from p2pnode.config.hours import Hours
 from p2pnode.config.learning import MERGING_MODES, LearningSettings, setting
 from p2pnode.config.privacy import SAMPLES_MIN, parse_private
 from p2pnode.config.public_network import (
@@ -199,6 +200,11 @@ class Config(LearningSettings):
         "Limit on bytes sent and received per day (UTC), such as 2 GB. Model transfers stop near "
         "the limit, and all traffic stops at it. Empty: no limit.",
     )
+    active: str = setting(
+        "",
+        "Hours in which the node trains and communicates, in local time: 08:00-18:00, or "
+        "22:00-06:00 across midnight. Empty: the whole day.",
+    )
     mode: str = setting(
         AUTO,
         "Learning mode. sparse: members exchange small updates of one shared model. models: they "
@@ -368,7 +374,7 @@ class Config(LearningSettings):
                 subject="run",
             )
         # Each raises if its setting is invalid.
-        _ = self.rates, self.data_cap_bytes, self.dated_models_bytes
+        _ = self.rates, self.data_cap_bytes, self.dated_models_bytes, self.hours
         for key in ADDRESS_KEYS:
             for address in getattr(self, key):
                 _check_address(key, address)
@@ -526,6 +532,11 @@ class Config(LearningSettings):
         upload = parse_rate(self.max_upload, "max_upload") if self.max_upload else 0
         download = parse_rate(self.max_download, "max_download") if self.max_download else 0
         return Rates(upload=upload, download=download)
+
+    @property
+    def hours(self) -> Hours | None:
+        """The hours in which the node is active, or None for the whole day."""
+        return Hours.parse(self.active) if self.active else None
 
     @property
     def dated_models_bytes(self) -> int:

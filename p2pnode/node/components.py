@@ -16,6 +16,7 @@ from p2pnode.node.persistence.checkpointing import CheckpointWriter
 from p2pnode.node.persistence.disk_writer import DiskWriter
 from p2pnode.node.persistence.history_writer import HistoryWriter
 from p2pnode.node.persistence.ledger_writer import LedgerWriter
+from p2pnode.node.traffic.active_hours import ActiveHours
 from p2pnode.node.traffic.data_cap import DailyDataCap
 from p2pnode.node.traffic.uploads import Uploads
 from p2pnode.node.trainers.client import TrainerClient
@@ -50,6 +51,7 @@ class Components(MemberComponents):
     uploads: Uploads
     trainer: TrainerClient
     ready: Ready
+    active_hours: ActiveHours
     jobs: JobQueue
     checkpoints: CheckpointWriter
     metrics: MetricsRecorder

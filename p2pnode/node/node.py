@@ -268,6 +268,7 @@ class Node:
         parts.jobs.evaluator.on_evaluated = self._on_evaluated
         parts.jobs.evaluator.is_needed = evaluations.needs_evaluation
         for work in (
+            parts.active_hours.run(),  # First, so that a suspended node starts nothing.
             parts.jobs.run(),
             evaluations.run(),
             self._record_first_peer(parts),

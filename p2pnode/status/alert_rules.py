@@ -172,6 +172,14 @@ def _limit_alerts(status: NodeStatus) -> Iterator[Alert]:
             f"traffic, and {format_size(cap.limit - cap.used)} of today's data cap is left",
             remedy="raise the data cap, or this member is absent whenever it is used up",
         )
+    active = status.active
+    if active is not None and active.idle:
+        yield _alert(
+            AlertCode.OUTSIDE_ACTIVE_HOURS,
+            Severity.INFO,
+            f"this node is idle until {active.until}, outside its active hours ({active.hours})",
+            remedy="wait, or change the `active` setting and restart the node",
+        )
 
 
 def _model_alerts(status: NodeStatus) -> Iterator[Alert]:
@@ -297,7 +305,8 @@ def _offline_alerts(status: NodeStatus) -> Iterator[Alert]:
                 AlertCode.MEMBER_OFFLINE,
                 Severity.WARNING,
                 f"{quote(member.name)} is absent: no member can reach its node",
-                remedy="unless its data cap explains that, check its network, or start it again",
+                remedy="unless its active hours or data cap explain that, check its network, or "
+                "start it again",
                 subject=member.id,
             )
 

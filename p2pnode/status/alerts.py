@@ -35,6 +35,7 @@ class AlertCode(StrEnum):
     DATA_CAP_BELOW_PLAN = "data-cap-below-plan"
     DATA_CAP_LOW = "data-cap-low"
     DATA_CAP_REACHED = "data-cap-reached"
+    OUTSIDE_ACTIVE_HOURS = "outside-active-hours"
 
     # Other members
     MEMBER_REFUSED = "member-refused"

@@ -53,6 +53,8 @@ class LinkFailure(StrEnum):
     CONNECTION_LOST = "connection lost"
     FRAME_TIMEOUT = "a frame took too long"
     BULK_CAP_REACHED = "today's data cap is nearly used up: model transfers are suspended"
-    DATA_CAP_REACHED = "all traffic is suspended: today's data cap is used up"
+    DATA_CAP_REACHED = (
+        "all traffic is suspended: today's data cap is used up, or the node is paused"
+    )
 
     INTERNAL_ERROR = "internal error"

@@ -132,6 +132,15 @@ class DataCapStatus:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ActiveHoursStatus:
+    """The node's daily schedule."""
+
+    hours: str  # The hours in which the node is active, in local time.
+    idle: bool  # True outside those hours.
+    until: str  # The local time at which `idle` next changes.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RateLimits:
     """Bandwidth limits, in bytes per second."""
 
@@ -387,6 +396,7 @@ class NodeStatus(NodeReport):
     fetches: tuple[DownloadStatus, ...] = ()  # Downloads in progress.
     rates: RateLimits = RateLimits()  # The configured bandwidth limits.
     data_cap: DataCapStatus | None = None  # None without a daily data cap.
+    active: ActiveHoursStatus | None = None  # None without a daily schedule.
 
     # Storage and metric sinks
     storage_failures: Mapping[StoragePart, str] = field(default_factory=dict)

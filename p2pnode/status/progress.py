@@ -34,7 +34,7 @@ class SwarmProgress:
         ledger: The state of this member's ledger, or None if it has none.
         refused: The ids of the members whose setup was refused.
         quorum: See `ProgressStatus`, also for `present`.
-        is_paused: True if the user has paused the node.
+        is_paused: True if the user has paused the node, or it is outside its active hours.
     """
 
     members: tuple[MemberProgress, ...]

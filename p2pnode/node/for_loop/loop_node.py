@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -63,7 +64,7 @@ from p2pnode.protocols.api.events import (
     PublishStatistics,
     SetupMeasured,
 )
-from p2pnode.protocols.api.jobs import Request
+from p2pnode.protocols.api.jobs import Request, Terms
 from p2pnode.protocols.api.phases import EndReason
 from p2pnode.protocols.records.statistics_mode import StatisticsStatus
 from p2pnode.protocols.rounds.mode import LedgerMode
@@ -97,6 +98,7 @@ class LoopNode(Node):
         self._has_model = start.has_model
         self._channel = channel
         self._stop = stop
+        self._terms = Terms(first=0, count=0)
         self._mean: asyncio.Future[MeanReturned] | None = None
         self._gathered: asyncio.Future[GradientsGathered] | None = None
         self._setup_checked = asyncio.Event()
@@ -194,10 +196,16 @@ class LoopNode(Node):
     def _send(self, event: NodeEvent) -> None:
         self._channel.send(encode_frame(["event", type(event).__name__, event]))
 
+    def _send_terms(self, terms: Terms) -> None:
+        self._terms = terms
+        if self._parts is not None and self._parts.active_hours.suspended:
+            terms = replace(terms, count=0, is_finishing=False)
+        self._send(TermsChanged(terms))
+
     def _on_effect(self, effect: Effect) -> None:
         match effect:
-            case TermsChanged():
-                self._send(effect)
+            case TermsChanged(terms):
+                self._send_terms(terms)
             case PaceChanged(pace):
                 if pace.end_reason is EndReason.CREATOR and not self._pace.has_stopped:
                     self._send(Notice(RUN_WAS_ENDED))
@@ -221,11 +229,14 @@ class LoopNode(Node):
 
     def _check_alerts(self) -> None:
         if self.state is NodeState.RUNNING:
+            self._send_terms(self._terms)  # The active hours may have begun or ended.
             self.reporter.on_status(self.status())
 
     def _progress(self) -> SwarmProgress:
         parts = self._parts
-        is_paused = parts is not None and parts.jobs.progress.is_paused
+        is_paused = parts is not None and (
+            parts.jobs.progress.is_paused or parts.active_hours.suspended
+        )
         return collect_progress(self._driver.snapshot(), self.peer_id, is_paused=is_paused)
 
     def _has_peer_finished(self) -> bool:

@@ -130,9 +130,10 @@ class JobQueue:
         self._ledger_job: LedgerJob | None = None
         self._pending_saves: set[asyncio.Future[None]] = set()
         self._queued_peers: Sequence[PeerId] | None = None  # Of a waiting `_Published`.
+        self._suspended = False
         self._is_stopping = False
         self._idle = asyncio.Event()
-        self._wakeup = asyncio.Event()  # Interrupts a backoff.
+        self._wakeup = asyncio.Event()  # Interrupts a suspension or a backoff.
 
     @property
     def failure(self) -> str | None:
@@ -169,6 +170,11 @@ class JobQueue:
         if terms.peers != self._queued_peers and not terms.is_finishing:
             self._queued_peers = terms.peers
             self._queue.put_nowait(_Published(terms))
+
+    def set_suspended(self, suspended: bool) -> None:
+        """Suspend or resume local training."""
+        self._suspended = suspended
+        self._wakeup.set()
 
     async def save(self, path: Path | None = None) -> None:
         """Write the model after the current job.
@@ -227,9 +233,11 @@ class JobQueue:
         self._idle.set()
         job = await self._next_job()
         self._idle.clear()
-        if isinstance(job, TrainModel | TakeSteps) and not self._is_stopping:
+        if isinstance(job, TrainModel | TakeSteps):
+            await self._wait_while_suspended()
             # Before local steps, not after them: a model is at its best right after a merge.
-            await self._evaluate_and_checkpoint_if_due()
+            if not self._is_stopping:
+                await self._evaluate_and_checkpoint_if_due()
         if isinstance(job, _SaveRequest):
             await self._serve_save(job)
         elif isinstance(job, _Published):
@@ -345,6 +353,12 @@ class JobQueue:
         self.progress.failures.pop(FailureKind.TRAINER, None)
         if isinstance(job, TrainModel | TakeSteps):
             self.evaluator.on_local_steps()
+
+    async def _wait_while_suspended(self) -> None:
+        while self._suspended and not self._is_stopping:
+            self._wakeup.clear()
+            await self._serve_queued_saves()
+            await self._wakeup.wait()
 
     async def _back_off(self, seconds: float) -> None:
         """Wait for `seconds` or until the node stops, and serve save requests meanwhile."""

@@ -340,6 +340,7 @@ def _with_network(
         fetches=core.fetching,
         rates=RateLimits(upload=rates.upload or None, download=rates.download or None),
         data_cap=parts.data_cap.status(),
+        active=parts.active_hours.status(),
     )
 
 

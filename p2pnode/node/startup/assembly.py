@@ -65,6 +65,7 @@ from p2pnode.node.startup.trainer_setup import (
     trainer_start_error,
 )
 from p2pnode.node.startup.transport_setup import TransportFactory, start_transport
+from p2pnode.node.traffic.active_hours import ActiveHours
 from p2pnode.node.traffic.data_cap import DailyDataCap
 from p2pnode.node.traffic.uploads import Uploads
 from p2pnode.node.trainers.client import TrainerClient
@@ -425,6 +426,9 @@ class NodeBuilder:
             blobs=self._blobs,
             trainer=services.trainer,
             ready=ready,
+            active_hours=ActiveHours(
+                config.hours, services.data_cap.set_suspended, jobs.set_suspended
+            ),
             jobs=jobs,
             checkpoints=checkpoints,
             metrics=services.metrics,

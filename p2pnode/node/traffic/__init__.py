@@ -1,1 +1,1 @@
-"""Decide when and how fast a node sends: uploads and the data cap."""
+"""Decide when and how fast a node sends: uploads, the data cap and active hours."""

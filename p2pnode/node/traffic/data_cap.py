@@ -45,6 +45,8 @@ SAVE_S = 5.0
 SAVE_S_MIN = 0.5
 SAVE_SHARE = 0.01
 CHECK_INTERVAL_S_MAX = 60.0  # Even without traffic, because a laptop may have slept past midnight.
+NO_TRAFFIC = DataCap(0, 0)
+NO_LIMIT = DataCap(2**63 - 1, 2**63 - 1)
 STATES = {
     Flow.ALL: DataCapState.FREE,
     Flow.CONTROL: DataCapState.NO_MODELS,
@@ -151,6 +153,7 @@ class DailyDataCap:
         self._clock = clock
         self._count = DailyCount.resume(limit, disk.store.note(NOTE) if limit else None, clock())
         self._flow = Flow.ALL
+        self._suspended = False
         self._saved = ""
         self._rate = 0.0  # Recent bytes per second.
         if limit:
@@ -160,8 +163,16 @@ class DailyDataCap:
     def _wire_bytes(self) -> int:
         return self._transport.total.both_ways
 
+    def set_suspended(self, suspended: bool) -> None:
+        """Stop all traffic, or allow again what the data cap allows."""
+        self._suspended = suspended
+        self._apply_limit()
+
     def _apply_limit(self) -> None:
-        self._transport.set_data_cap(self._count.quota, self._on_flow_change)
+        allowed = self._count.quota if self._limit else NO_LIMIT
+        self._transport.set_data_cap(
+            NO_TRAFFIC if self._suspended else allowed, self._on_flow_change
+        )
 
     def _on_flow_change(self, flow: Flow) -> None:
         if flow is self._flow:
@@ -215,9 +226,10 @@ class DailyDataCap:
         """Describe today's traffic, or return None if there is no data cap."""
         if not self._limit:
             return None
+        flow = self._count.quota.flow(self._wire_bytes) if self._suspended else self._flow
         return DataCapStatus(
             used=self._count.used(self._wire_bytes),
             limit=self._limit,
-            state=STATES[self._flow],
+            state=STATES[flow],
             until=self._until(),
         )

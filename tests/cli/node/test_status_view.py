@@ -284,6 +284,8 @@ def test_sparse_mode_counts_entries_and_shows_the_interval() -> None:
 
 ACCURACY = {"metric": "accuracy", "test_metric": 0.934, "test_accuracy": 0.934}
 MEAN_ERROR = {"metric": "mean error", "test_metric": 2.652}
+OFF_HOURS = {"hours": "08:00-18:00", "idle": True, "until": "08:00"}
+ON_HOURS = OFF_HOURS | {"idle": False, "until": "18:00"}
 IN_ROUND = {"activity": "training", "round": 47, "trained": 38, "aggregated": 1}
 
 
@@ -293,7 +295,11 @@ IN_ROUND = {"activity": "training", "round": 47, "trained": 38, "aggregated": 1}
         (ACCURACY | {"alone_metric": 0.5}, r"accuracy 93.4 % \(alone 50.0 %\)"),
         (MEAN_ERROR | {"alone_metric": 3.0}, r"mean error 2.652 \(alone 3.000\)"),
         ({"data_problem": "sample 150 isn't used"}, "WARNING +sample 150 isn't used"),
-        ({"participation": IN_ROUND}, "training +training"),
+        ({"active": OFF_HOURS}, r"active +08:00-18:00; idle until 08:00\n"),
+        ({"active": ON_HOURS}, "active until 18:00"),
+        # The core does not know the active hours, so it still reports training.
+        ({"active": OFF_HOURS, "participation": IN_ROUND}, "training +idle"),
+        ({"active": ON_HOURS, "participation": IN_ROUND}, "training +training"),
         ({"access": AccessState.OPEN}, "ANY NODE may join"),
         ({"faults": {"forged offer": 3}}, "3×.*forged offer"),
         (

@@ -58,6 +58,10 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     AlertCode.DATA_CAP_BELOW_PLAN: ({"data_cap": CAP, "ledger": {"planned_bytes": 7_000_000}}, "7"),
     AlertCode.DATA_CAP_LOW: ({"data_cap": CAP | {"state": "no models"}}, "midnight"),
     AlertCode.DATA_CAP_REACHED: ({"data_cap": CAP | {"state": "spent"}}, "midnight"),
+    AlertCode.OUTSIDE_ACTIVE_HOURS: (
+        {"active": {"hours": "8-18", "idle": True, "until": "08:00"}},
+        "08:00",
+    ),
     AlertCode.ROUNDS_DROPPED: ({"strides": {"consecutive_drops": 12}}, "12"),
     AlertCode.MEMBER_REFUSED: ({"refused_members": [REFUSED]}, REFUSED["difference"]),
     AlertCode.UNEQUAL_PLANS: (
