@@ -2,7 +2,7 @@
 
     pip install peft transformers
     p2pnode run --task examples/tasks/reviews.py:make_task --mode scalars
-    p2pnode run --task examples/tasks/reviews.py:make_reward_task --mode scalars --data-dir reward
+    p2pnode run --task examples/tasks/reviews.py:make_reward_task --data-dir reward-node
 
 DistilRoBERTa completes "<review> It was <mask>." with "terrible" or "great", as in MeZO (Malladi et
 al. 2023, arXiv 2305.17333). To suit a CPU, the LoRA adapter covers only the three linear layers

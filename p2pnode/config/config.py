@@ -211,8 +211,9 @@ class Config(LearningSettings):
         "exchange and merge whole models. scalars: they exchange one byte per projected "
         "gradient, from forward passes. modest: a few members train whole models in each round "
         "while the others idle. auto: follow the invitation. With auto, a new swarm gets a mode "
-        "that supports all chosen settings: sparse if possible, and models if open, encoding "
-        f"or merge is set. Above {SPARSE_AUTHORS_MAX} members, consider modest. "
+        "that supports the task and all chosen settings: sparse if possible, scalars for a reward, "
+        "and models for float64 or complex parameters, or if open, encoding or merge is set. "
+        f"Above {SPARSE_AUTHORS_MAX} members, consider modest. "
         "A mode of your own, as in file.py:MyMode, replaces models, and every member must name it.",
         choices=(AUTO, *LEARNING_MODES),
     )

@@ -44,7 +44,7 @@ class TrainerSettings(LearningSettings):
         task: A name or path for `p2pnode.tasks.loading`.
         init_seed: Seed of the initial weights, or None for an independent start.
         resume: A file written by `WriteCheckpoint` to continue from.
-        mode: "models", "sparse" or "scalars".
+        mode: "models", "sparse", "scalars" or "auto". `Ready.mode` reports what "auto" became.
         swarm: The swarm's 16-byte digest. Only the modes with a ledger need it.
         author: This node's peer id. Only the modes with a ledger need it.
         is_invited: Whether the swarm admits by invitation. Its initial weights are then kept next
@@ -112,6 +112,7 @@ class Ready:
         metric: Name of the task's metric.
         is_share: Whether the metric lies between 0 and 1, and is shown as a percentage.
         outline: One readable line for each tensor of the schema.
+        mode: The resolved `TrainerSettings.mode`, or empty if it is unchanged.
         classes: Names of the classes, if they are known and may be disclosed.
         spent: The privacy budget, or None if the trainer is not private.
         traits: What the model computes. They are sent to peers, and must not depend on local data.
@@ -138,6 +139,7 @@ class Ready:
     metric: str = "accuracy"
     is_share: bool = True
     outline: tuple[str, ...] = ()
+    mode: str = ""
     classes: tuple[str, ...] = ()
     spent: PrivacySpent | None = None
     traits: tuple[Trait, ...] = ()

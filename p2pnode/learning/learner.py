@@ -68,7 +68,7 @@ class Learner(ABC):
     def load_state(self, file: CheckpointFile) -> None:
         """Restore this mode's state from a checkpoint."""
 
-    def describe(self, module: nn.Module, offered: OfferedModel, *, steps: int) -> Ready:
+    def describe(self, module: nn.Module, offered: OfferedModel, *, mode: str, steps: int) -> Ready:
         """Return the part of the answer to `Start` that does not depend on local data."""
         schema = offered.schema
         return Ready(
@@ -83,5 +83,6 @@ class Learner(ABC):
             code=self.code,
             channels=self.channels,
             outline=(*schema.outline, f"{ENTRIES} {self.code}") if self.code else schema.outline,
+            mode=mode,
             traits=collect_traits(module, schema),
         )

@@ -214,7 +214,7 @@ class Task:
         classes: The class names by index, so that nodes notice if they number them differently. By
             default they are taken from the data set or the model's config.
         reward: `reward(outputs, targets)` returns a number for a batch, where higher is better. It
-            replaces `loss` and `optimizer`, and needs `--mode scalars`, which uses no gradients.
+            replaces `loss` and `optimizer`: the task learns in `scalars` mode, without gradients.
             The reward is its default metric.
         private: A privacy budget, such as `Private(epsilon=8, steps=1000)` or the same as a dict.
             The setting `private` overrides it.

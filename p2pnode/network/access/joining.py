@@ -264,6 +264,13 @@ def _save(store: Store, ring: Keyring) -> None:
         ) from None
 
 
+def settle(store: Store, access: Access | OpenAccess, swarm_mode: str) -> None:
+    """Replace and save the swarm's mode. Raises `ConfigError`."""
+    assert isinstance(access, Access), "an open swarm has no creator"
+    access.settle(swarm_mode)
+    _save(store, access.keyring)
+
+
 def undo_join(store: Store, previous: Keyring | None, access: Access | OpenAccess) -> None:
     """Restore the `previous` keyring after a failed start, except for keys that have arrived."""
     if not isinstance(access, Access):
@@ -277,8 +284,7 @@ def undo_join(store: Store, previous: Keyring | None, access: Access | OpenAcces
         if ring.swarm_id != previous.swarm_id:
             log.info("this node didn't start, and is still in swarm '%s'", previous.swarm)
     elif ring.swarm_id == previous.swarm_id and ring.swarm_mode != previous.swarm_mode:
-        access.settle(previous.swarm_mode)
-        _save(store, access.keyring)
+        settle(store, access, previous.swarm_mode)
 
 
 def save_change(store: Store, access: Access, change: AccessChange) -> None:

@@ -23,12 +23,13 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pnode.config.config import CUSTOM_LOOP, Config
+from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import Ready, TrainerSettings
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder
 from p2pnode.network.access import key_file
-from p2pnode.network.access.joining import all_relays, join_or_create, undo_join
+from p2pnode.network.access.joining import all_relays, join_or_create, settle, undo_join
 from p2pnode.network.access.offline import note_relays
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.discovery.interface import NodeContext
@@ -140,6 +141,7 @@ class NodeBuilder:
         self._driver = driver
         self._stack = stack
         self._is_loop = task == CUSTOM_LOOP
+        self._is_mode_open = config.mode == AUTO and not self._is_loop
         self._trainer_factory = trainer or default_trainer_factory(config, task)
 
     async def build(
@@ -307,7 +309,8 @@ class NodeBuilder:
         store = disk.store
         info = replace(_node_info(self._config, store), run=entry.run.directory.name)
         saved_state = await self._recover(disk, entry.run.directory)
-        settings = trainer_settings(self._config, self._task, store)
+        may_choose = self._may_task_choose_mode(access)
+        settings = trainer_settings(self._config, self._task, store, may_choose=may_choose)
         is_guest = isinstance(access, Access) and not access.keyring.created
         settings = replace(settings, is_guest=is_guest)
         create = partial(self._trainer_factory, settings, self._blobs.directory)
@@ -320,6 +323,8 @@ class NodeBuilder:
             await metrics.start()
             transport, data_cap = await network
             trainer, ready = await trainer_start
+        if may_choose and ready.mode != DEFAULT_MODE:
+            self._switch_mode(store, access, ready.mode)
         check_trainer(self._config, ready, is_loop=self._is_loop)
         ledger = await self._load_ledger(disk, ready)
         return _Services(
@@ -343,6 +348,21 @@ class NodeBuilder:
         self._stack.push_async_callback(data_cap.save)
         self._stack.push_async_callback(transport.stop)  # Before the final count is saved.
         return transport, data_cap
+
+    def _may_task_choose_mode(self, access: Access | OpenAccess) -> bool:
+        """Return True unless a setting has chosen the mode, or another member relies on it."""
+        is_alone = isinstance(access, Access) and access.is_alone
+        return self._is_mode_open and is_alone and access.swarm_mode == DEFAULT_MODE
+
+    def _switch_mode(self, store: Store, access: Access | OpenAccess, mode: str) -> None:
+        """Change the mode of a new swarm whose task doesn't support the default mode."""
+        self._config = replace(self._config, mode=mode)  # Refuses unused settings.
+        if LEARNING_MODES[mode].exchanges_models:
+            log.info(
+                "this swarm exchanges models, because sparse updates don't support "
+                "float64 or complex parameters"
+            )
+        settle(store, access, mode)
 
     async def _load_ledger(self, disk: DiskWriter, ready: Ready) -> SavedLedger | None:
         if self._config.mode_spec.exchanges_models:

@@ -12,6 +12,7 @@ from pathlib import Path
 from p2pnode.config.config import CUSTOM_LOOP, Config, modes_using
 from p2pnode.config.learning import LearningSettings
 from p2pnode.config.privacy import few_samples_warning
+from p2pnode.config.swarm_mode import AUTO
 from p2pnode.config.units import format_size
 from p2pnode.cpus import default_threads
 from p2pnode.errors import ConfigError, ErrorCode
@@ -132,18 +133,20 @@ def init_seed(swarm: str) -> int:
     return int.from_bytes(sha256(b"p2pnode init" + swarm.encode()).digest()[:8], "big")
 
 
-def trainer_settings(config: Config, task: str, store: Store) -> TrainerSettings:
-    """Return the training process's settings."""
+def trainer_settings(
+    config: Config, task: str, store: Store, *, may_choose: bool
+) -> TrainerSettings:
+    """Return the training process's settings. With `may_choose`, the task decides the mode."""
     learning = {spec.name: getattr(config, spec.name) for spec in fields(LearningSettings)}
     learning["threads"] = config.threads or default_threads()
-    if config.base_mode not in modes_using("merge_momentum"):
+    if not may_choose and config.base_mode not in modes_using("merge_momentum"):
         learning["merge_momentum"] = 0.0
     return TrainerSettings(
         task=task,
         init_seed=init_seed(config.swarm),
         is_planned=bool(config.steps),
         resume=store.checkpoints.newest_path,
-        mode=config.mode_spec.trains,
+        mode=AUTO if may_choose else config.mode_spec.trains,
         swarm=swarm_digest(config.swarm),
         author=Identity(store.seed).peer,
         is_invited=not config.open,

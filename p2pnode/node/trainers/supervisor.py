@@ -227,7 +227,7 @@ class TrainerSupervisor:
 
     async def _ask(self, request: Request[Result]) -> Result:
         assert self._child is not None, "it was launched"
-        is_sparse = self._settings.mode == "sparse"
+        is_sparse = self._last is not None and self._last.mode == "sparse"
         self._is_in_part = is_sparse and isinstance(request, TakeSteps)
         return await self._child.ask(request, self._hang_detector)
 

@@ -30,7 +30,7 @@ LEARNERS: Mapping[str, type[Learner]] = {
 
 
 def learner_for(mode: str) -> type[Learner]:
-    """Return the learner of a mode, or raise ConfigError."""
+    """Return the learner of a mode other than "auto", or raise ConfigError."""
     if mode not in LEARNERS:
         raise ConfigError(
             f"there is no learner for mode '{mode}'; choose from {', '.join(LEARNERS)}",
@@ -38,6 +38,11 @@ def learner_for(mode: str) -> type[Learner]:
             subject="mode",
         )
     return LEARNERS[mode]
+
+
+def may_use_gradients(mode: str) -> bool:
+    """Return True unless `mode`, which may be "auto", is known to need no gradients."""
+    return mode not in LEARNERS or LEARNERS[mode].uses_gradients
 
 
 def make_learner(

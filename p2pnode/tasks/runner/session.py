@@ -31,6 +31,7 @@ from p2pnode.ipc.messages import (
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.initial_buffers import SwarmBuffers
 from p2pnode.learning.files.initial_frozen import quantization_warnings
+from p2pnode.learning.mode import resolve_mode
 from p2pnode.learning.privacy.budget import open_budget
 from p2pnode.learning.session import CheckpointContent, Session
 from p2pnode.learning.setup import base_rate, shared_ids
@@ -59,12 +60,12 @@ from p2pnode.tasks.runner.checkpointer import Checkpointer
 from p2pnode.tasks.runner.dp_sgd import DpSgdSteps, make_steps, resolve_private
 from p2pnode.tasks.runner.evaluator import ModelEvaluator
 from p2pnode.tasks.runner.host import TaskHost
-from p2pnode.tasks.runner.learners import learner_for, make_learner
+from p2pnode.tasks.runner.learners import learner_for, make_learner, may_use_gradients
 from p2pnode.tasks.runner.predictor import Predictor
 from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
 from p2pnode.tasks.runner.signals import make_signals
 from p2pnode.tasks.runner.step_sizes import config_entries, find_config
-from p2pnode.tasks.task import Shard
+from p2pnode.tasks.task import Shard, Task
 from p2pnode.user_code.task_names import BUILT_IN
 
 Round = TypeVar("Round", ModelTrained, StepsTaken)
@@ -110,20 +111,22 @@ class TaskSession(Session):
             settings.shard_index, settings.shard_count, settings.shard_seed, settings.alpha or None
         )
         directory = blobs.parent if settings.is_invited else None
-        learner_type = learner_for(settings.mode)
-        uses_gradients = learner_type.uses_gradients
+        first_order = may_use_gradients(settings.mode)
         task = make(
             settings.task,
             shard,
             settings.init_seed,
-            uses_gradients,
+            first_order,
             directory=directory,
             bootstrap=settings.bootstrap,
         )
+        settings = _with_resolved_mode(settings, task)
         given_loss = task.loss
         task = task_for_mode(task, settings.mode, is_planned=settings.is_planned)
         if task.loss is not given_loss and settings.task not in (*BUILT_IN, *BUILT_IN.values()):
             self.warnings.append(LOSS_REPLACED)
+        learner_type = learner_for(settings.mode)
+        uses_gradients = learner_type.uses_gradients
         buffer = buffer_of(task)
         if buffer is not None and not uses_gradients:
             raise ConfigError(
@@ -201,6 +204,7 @@ class TaskSession(Session):
         self.offered = startup.offer_model(
             weights, schema, encoding, blobs, resumed.blob, needs_blob=needs_blob
         )
+        self.mode = settings.mode
         shared_names = [spec.name for spec in schema.tensors]
         buffer_names = shared_buffer_names(task.model, task.share, shared_names)
         self.host = TaskHost(
@@ -262,7 +266,7 @@ class TaskSession(Session):
         task = self.data.task
         metric = resolve_metric(task)
         return replace(
-            self.learner.describe(task.model, self.offered, steps=self.local.steps),
+            self.learner.describe(task.model, self.offered, mode=self.mode, steps=self.local.steps),
             parameters=sum(value.numel() for value in trained_parameters(task.model)),
             samples=len(self.data.train),
             batch_size=task.batch_size,
@@ -356,3 +360,12 @@ class TaskSession(Session):
             if resumed.blob is None and not self._restarts_without_blob:
                 raise
             self.warnings.append(str(error))
+
+
+def _with_resolved_mode(settings: TrainerSettings, task: Task) -> TrainerSettings:
+    mode = resolve_mode(
+        settings.mode,
+        task.model,
+        has_reward=bool(task.reward),
+    )
+    return replace(settings, mode=mode)

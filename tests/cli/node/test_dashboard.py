@@ -38,7 +38,8 @@ def test_a_daemons_dashboard_shows_it_and_does_not_outlive_it(tmp_path: Path) ->
     flags = ("--data-dir", tmp_path, "--listen", "/ip4/127.0.0.1/tcp/0", "--json")
     settings = ("--set", "mdns=false", "--set", "upnp=false")
     with running("run", *flags, *settings, "--dashboard", "127.0.0.1:0") as daemon:
-        assert daemon.stdout is not None and daemon.stderr is not None
+        assert daemon.stdout is not None
+        assert daemon.stderr is not None
         peer_id = json.loads(daemon.stdout.readline())["peer_id"]
         url = next(line.split()[-1] for line in daemon.stderr if "watch it at" in line)
         with urlopen(urljoin(url, "/stream"), timeout=COME_S) as stream:

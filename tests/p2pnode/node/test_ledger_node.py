@@ -15,14 +15,11 @@ from torch import nn
 
 from p2pnode import Node
 from p2pnode.config.invitation import decode
-from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import EvaluateModel
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.status.node import StoragePart
 from p2pnode.storage.database import LEDGER_FILE
 from p2pnode.tasks.task import Shard, Task
-from tests.support import rewards
-from tests.support.errors import raises
 from tests.support.nodes import short_grace as short_grace
 from tests.support.nodes_with_ledger import make as make
 from tests.support.nodes_with_ledger import settle, together
@@ -216,31 +213,21 @@ def task_with_float64(shard: Shard) -> Task:
     return task
 
 
-def task_with_complex(shard: Shard) -> Task:
-    task = make_task(shard)
-    task.model.register_parameter("phase", nn.Parameter(torch.zeros(1, dtype=torch.cfloat)))
-    return task
+TASKS = [
+    (make_task, "sparse"),
+    (task_with_a_local_layer, "sparse"),
+    (task_with_float64, "models"),
+    (task_with_batch_norm, "sparse"),
+]
 
 
-@pytest.mark.parametrize("task", [make_task, task_with_a_local_layer, task_with_batch_norm])
-async def test_new_swarm_uses_sparse_mode(
-    make: Callable[..., Node], task: Callable[[Shard], Task]
+@pytest.mark.parametrize(("task", "mode"), TASKS)
+async def test_creator_chooses_mode_that_suits_its_task(
+    make: Callable[..., Node], tmp_path: Path, task: Callable[[Shard], Task], mode: str
 ) -> None:
-    async with make("a", task, mode="auto", open=False) as a:
-        assert a.status().mode == "sparse"
-
-
-@pytest.mark.parametrize(
-    ("task", "mode"),
-    [(task_with_float64, "models"), (task_with_complex, "models"), (rewards.linear, "scalars")],
-)
-async def test_unsuitable_task_is_refused_until_its_mode_is_set(
-    make: Callable[..., Node], task: Callable[[Shard], Task], mode: str
-) -> None:
-    with raises(ErrorCode.UNSUITABLE_MODE) as caught:
-        await make("a", task, mode="auto", open=False).start()
-    caught.match(f"set mode to {mode}")
-    for setting in (mode, "auto"):
-        async with make("a", task, mode=setting, open=False) as a:
-            assert a.status().mode == mode
-            assert decode(a.admission.invite()).swarm_mode == mode
+    for times in (1, 2):
+        async with make("a", task, mode="auto", open=False) as a:
+            assert a.status().mode == mode, f"start {times}"
+            invitation = a.admission.invitation
+            assert invitation is not None
+            assert decode(invitation).swarm_mode == mode, "invited members use the same mode"

@@ -92,7 +92,7 @@ def users_task(shard: Shard) -> Task:
     return digits(shard)
 
 
-@pytest.mark.parametrize("mode", ["sparse", "models"])
+@pytest.mark.parametrize("mode", ["auto", "sparse", "models"])
 @pytest.mark.parametrize("task", ["digits", f"{__name__}:users_task"])
 def test_sparse_mode_trains_with_plain_cross_entropy(task: str, mode: str, tmp_path: Path) -> None:
     settings = TrainerSettings(task, mode=mode, swarm=bytes(16), author=bytes(32))

@@ -67,7 +67,7 @@ def start(
         shard_index=site,
         shard_count=2,
         init_seed=7,
-        mode="sparse",
+        mode="auto",
         swarm=bytes(16),
         author=bytes(32),
         is_invited=True,
@@ -96,6 +96,7 @@ def test_newcomer_takes_the_buffers_and_keeps_them_after_a_restart(tmp_path: Pat
     saved = tmp_path / "checkpoint"
     fetch(tmp_path / "a", tmp_path / "b")
     newcomer = start(tmp_path / "b", 1)
+    assert newcomer.ready().mode == "sparse"
     assert taken_over(newcomer) == {"projection", "order"}
     [warning] = newcomer.warnings
     assert "'order', 'projection';" in warning

@@ -35,7 +35,7 @@ def start(directory: Path, task: str, resume: Path | None = None) -> TaskSession
     settings = TrainerSettings(
         task,
         init_seed=7,
-        mode="sparse",
+        mode="auto",
         swarm=bytes(16),
         author=directory.name.encode() * 32,
         is_invited=True,
@@ -57,6 +57,7 @@ def test_members_in_two_precisions_learn_one_model(tmp_path: Path) -> None:
     initial_weights = (tmp_path / "a" / INITIAL_WEIGHTS_FILE).read_bytes()
     (tmp_path / "b" / INITIAL_WEIGHTS_FILE).write_bytes(initial_weights)
     half = start(tmp_path / "b", HALF)
+    assert half.ready().mode == "sparse"
     assert half.ready().schema_digest == full.ready().schema_digest
 
     untrained_loss = half.evaluate().test_loss

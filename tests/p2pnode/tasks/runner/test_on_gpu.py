@@ -154,11 +154,11 @@ def train_and_evaluate(directory: Path, task: Callable[[Shard], Task], **setting
     return node.ready().device
 
 
-@pytest.mark.parametrize(("task", "mode"), [(numpy_reward, "scalars"), (weighted_loss, "sparse")])
+@pytest.mark.parametrize("task", [numpy_reward, weighted_loss])
 def test_auto_runs_a_task_written_for_the_cpu(
-    gpu: GpuProcess, tmp_path: Path, task: Callable[[Shard], Task], mode: str
+    gpu: GpuProcess, tmp_path: Path, task: Callable[[Shard], Task]
 ) -> None:
-    assert gpu.run(train_and_evaluate, tmp_path, task, mode=mode, is_invited=True) == "cuda"
+    assert gpu.run(train_and_evaluate, tmp_path, task, mode="auto", is_invited=True) == "cuda"
 
 
 def follow_the_hint(directory: Path, mode: str) -> None:

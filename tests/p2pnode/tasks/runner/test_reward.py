@@ -1,4 +1,4 @@
-"""`Task(reward=…)`: `check` and `run` take it, whatever the reward's unit."""
+"""`Task(reward=…)`: `check` and `run` take it without a flag, whatever the reward's unit."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_reports_a_reward_that_never_changes() -> None:
 def test_two_daemons_with_different_data_learn_from_a_reward(
     start_daemon: Callable[..., Daemon],
 ) -> None:
-    start = partial(start_daemon, kind=ForkedDaemon, task=LINEAR, mode="scalars", alpha=1.0)
+    start = partial(start_daemon, kind=ForkedDaemon, task=LINEAR, mode="auto", alpha=1.0)
     creator = start("creator")
     friend = start("friend", join=[creator.wait_ready()], shard_index=1)
     friend.wait_ready()
