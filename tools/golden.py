@@ -1,4 +1,4 @@
-"""Regenerate the golden frames, directions, state and data directories."""
+"""Regenerate the golden frames and directions, and add the data directories of a new version."""
 
 import asyncio
 

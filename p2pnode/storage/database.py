@@ -19,12 +19,12 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.storage import durable
 
 STATE_FILE = "state.db"
 LEDGER_FILE = "ledger.db"  # In a run's directory.
-STATE_VERSION = 1
+STATE_VERSION = 2  # Of the whole data directory; see tests/golden/directories.py.
 BUSY_S_MAX = 5.0  # In case a user has the database open in another tool.
 # The version is added to this, so that a flipped bit isn't mistaken for another version.
 _APPLICATION_ID = 0x70327000
@@ -96,7 +96,7 @@ def open_database(path: Path, warnings: list[str]) -> sqlite3.Connection:
     """Open or create a `STATE_FILE` or a `LEDGER_FILE`. Damage is reported through `warnings`.
 
     Raises:
-        ConfigError: The file can't be opened, or a newer version wrote it.
+        ConfigError: The file can't be opened, or another version wrote it.
     """
     tables = TABLES[path.name]
     try:
@@ -154,17 +154,26 @@ def _initialize_or_check(db: sqlite3.Connection, path: Path, tables: Mapping[str
             f"BEGIN; {'; '.join(expected.values())}; PRAGMA user_version = {STATE_VERSION}; "
             f"PRAGMA application_id = {_APPLICATION_ID + STATE_VERSION}; COMMIT"
         )
-    elif version > STATE_VERSION and application == _APPLICATION_ID + version:
-        raise ConfigError(
-            f"{path} was written by a newer p2pnode; install that version or choose another data "
-            "directory",
-            code=ErrorCode.NEWER_VERSION,
-            subject=str(path),
-        )
+    elif version != STATE_VERSION and application == _APPLICATION_ID + version:
+        raise _other_version(path, version)
     elif schema != expected:
         raise DamagedError("it has unexpected tables")
     elif (damage := db.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
         raise DamagedError(str(damage).replace("\n", " "))
+
+
+def _other_version(path: Path, version: int) -> ConfigError:
+    is_newer = version > STATE_VERSION
+    return ConfigError(
+        with_hints(
+            f"{path} was written by {'a newer' if is_newer else 'an older'} p2pnode, in version "
+            f"{version} of the format, but this one reads version {STATE_VERSION}",
+            "to go on with that data directory, or to export its model, install that p2pnode",
+            "to start anew, choose another data directory",
+        ),
+        code=ErrorCode.NEWER_VERSION if is_newer else ErrorCode.OLDER_VERSION,
+        subject=str(path),
+    )
 
 
 def _replace(path: Path, damage: str) -> str:

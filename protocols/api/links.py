@@ -51,6 +51,7 @@ class HandshakeState:
     has_entered_run: bool = False  # True once such a peer has sent its second hello.
     refusal_reported: bool = False
     other_schema: bytes = b""  # The peer's schema digest, while its outline is awaited.
+    other_version: int | None = None  # The peer's protocol version, while its name is awaited.
     synced_kinds: tuple[RecordKind, ...] = ()  # Kinds of records that the peer has requested.
 
 

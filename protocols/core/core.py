@@ -476,8 +476,10 @@ class Core:
                 link.charge(turn.now, self._limits)
             self._on_message(link, message, turn)
         except RemoteError as fault:
+            if link.handshake.other_version is not None:
+                return  # Only its `Bye` is awaited.
             if isinstance(fault, OtherVersion) and link.state is LinkState.GREETING:
-                self._handshake.refuse(link, CloseReason.OTHER_VERSION, fault.reason, turn)
+                self._handshake.on_other_version(link, data[0], turn)
                 return
             self._penalize(peer, fault, turn)
             for mode in self._modes:
@@ -486,7 +488,7 @@ class Core:
     def _on_message(self, link: Link, message: Message, turn: Turn) -> None:
         if isinstance(message, Bye):
             self._handshake.on_bye(link, message, turn)
-        elif link.handshake.other_schema:
+        elif link.handshake.other_schema or link.handshake.other_version is not None:
             pass  # Only its `Bye` is awaited. A visitor may have sent more before it knew.
         elif isinstance(message, Hello) and link.handshake.visitor_hello is not None:
             self._handshake.on_second_hello(link, message, turn)

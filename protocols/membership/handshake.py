@@ -34,12 +34,24 @@ REFUSALS = {  # The default text that a refused peer receives.
     CloseReason.OTHER_SCHEMA: "your model has another schema",
     CloseReason.OTHER_VERSION: f"you speak another version of the protocol, this is {VERSION}",
 }
+_NAME_PREFIX = "I am "  # Of the first `Bye` to a peer of another version.
 
 
 def _class_order_text(name: str, here: int, there: int) -> str:
     return (
         f"classes are numbered differently: '{name}' is {here} here and {there} there; "
         "list them in the same order on both nodes"
+    )
+
+
+def _explain_version(link: Link, farewell: str = "") -> str:
+    """Describe the pending version mismatch, and clear it."""
+    version = link.handshake.other_version or 0
+    link.handshake.other_version = None
+    name = farewell.removeprefix(_NAME_PREFIX) if farewell.startswith(_NAME_PREFIX) else ""
+    return (
+        f"{quote(name) if name else 'it'} speaks version {version} of the protocol, and this node "
+        f"version {VERSION}; upgrade p2pnode {'there' if version < VERSION else 'here'}"
     )
 
 
@@ -123,11 +135,21 @@ class Handshake:
             link.handshake.traits = message.traits
             self._compare_traits(link, turn)
 
+    def on_other_version(self, link: Link, version: int, turn: Turn) -> None:
+        """Begin to refuse a peer. Both sides send their names, so that each can say whom."""
+        link.handshake.other_version = version
+        self._membership.give_up(link.peer, turn.now, refused=True)
+        text = _NAME_PREFIX + self._settings.run_notice.member
+        turn.send(link.peer, Bye(CloseReason.OTHER_VERSION, text))
+
     def on_bye(self, link: Link, bye: Bye, turn: Turn) -> None:
         """Close the link, and report it if the peer has refused this node."""
         if link.handshake.other_schema:
             outline = bye.text if bye.reason is CloseReason.OTHER_SCHEMA else ""
             self.refuse(link, CloseReason.OTHER_SCHEMA, self._explain_schema(link, outline), turn)
+            return
+        if link.handshake.other_version is not None:
+            self.refuse(link, CloseReason.OTHER_VERSION, _explain_version(link, bye.text), turn)
             return
         self._membership.on_bye(link, bye, turn)
         is_refusal = bye.reason in REFUSALS or bye.reason is CloseReason.FAULT
@@ -139,7 +161,9 @@ class Handshake:
         turn.add(Hangup(link.peer, f"the peer closed the link: {bye.text}"))
 
     def on_down(self, link: Link, turn: Turn) -> None:
-        """Report a schema mismatch if the link closed before the peer's outline arrived."""
+        """Report a mismatch if the link closed before the peer's outline or name arrived."""
+        if link.handshake.other_version is not None:
+            self._report_refusal(link, _explain_version(link), turn)
         if link.handshake.other_schema:
             self._report_refusal(link, self._explain_schema(link), turn)
 

@@ -2,6 +2,9 @@
 
 A frame consists of a version byte, a type byte, and the output of the message's `pack`. As in h11,
 there is one entry point for peers' bytes, and it can only fail with `RemoteError`.
+
+Nodes of different versions refuse each other. For that, all versions keep the type byte of `Hello`,
+and the whole format of `Bye`.
 """
 
 from __future__ import annotations
@@ -9,9 +12,9 @@ from __future__ import annotations
 from p2pnode.protocols.errors import OtherVersion, RemoteError, Violation
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED, malformed
 from p2pnode.protocols.wire.limits import Limits
-from p2pnode.protocols.wire.messages import MESSAGES, Hello, Message
+from p2pnode.protocols.wire.messages import MESSAGES, Bye, Hello, Message
 
-VERSION = 1
+VERSION = 2  # tests/project/test_versions.py fails if the format changes without it.
 HEADER_BYTES = 2
 
 
@@ -30,7 +33,7 @@ def decode(frame: bytes, limits: Limits) -> Message:
         raise malformed("frame shorter than its header")
     version = frame[0]
     message_type = MESSAGES.get(frame[1])
-    if version != VERSION:
+    if version != VERSION and message_type is not Bye:
         error_type = OtherVersion if message_type is Hello else RemoteError
         reason = f"it speaks version {version} of the protocol, this is version {VERSION}"
         raise error_type(reason, PENALTY_MALFORMED, code=Violation.OTHER_VERSION)

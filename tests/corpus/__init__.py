@@ -148,7 +148,7 @@ def _field_by_field() -> Iterator[tuple[str, bytes]]:
 def _headers() -> Iterator[tuple[str, bytes]]:
     payload = msgpack.packb([7])
     yield from (("empty", b""), ("version alone", bytes((VERSION,))))
-    for version in (0, 2, 3, 127, 128, 255):
+    for version in (0, VERSION - 1, VERSION + 1, 127, 128, 255):
         yield f"version {version}", frame(Ping.TYPE, payload, version)
     for kind in sorted({*range(256)} - MESSAGES.keys()):
         yield f"type {kind}", frame(kind, payload)

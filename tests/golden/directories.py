@@ -1,8 +1,8 @@
-"""Data directories of each release and mode, from which every later version must resume.
+"""Data directories of each mode, in each `STATE_VERSION`. A `facts.json` has the node's status.
 
-Each directory's `facts.json` records the node's status. `python -m tools.golden` regenerates the
-directories of the current version. Do that only before the version is released: afterward, a format
-change needs code that still reads them.
+A node must resume from those of its own version, so a change that breaks them needs a new version.
+`python -m tools.golden` then adds its directories, and never replaces any. One mode is enough for
+the older versions, which a node must refuse.
 """
 
 from __future__ import annotations
@@ -11,17 +11,18 @@ import json
 import shutil
 import tempfile
 from functools import partial
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 from p2pnode import Config, Node
+from p2pnode.storage.database import STATE_VERSION
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.tasks import make_task
 from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until
 
-DIRECTORIES = Path(__file__).with_name("directories")  # One subdirectory per release.
+DIRECTORIES = Path(__file__).with_name("directories")
+CURRENT = DIRECTORIES / str(STATE_VERSION)
 FACTS = "facts.json"
 LEARNING_MODES = ("models", "sparse", "scalars")
 KEPT = ("peer_id", "swarm", "age", "sequence", "ledger_entries")
@@ -51,9 +52,9 @@ def make_node(directory: Path, mode: str, network: MemoryNetwork, **more: Any) -
 
 
 async def write() -> None:
-    """Regenerate this version's directories, each from a creator that learned from a peer."""
-    release = DIRECTORIES / version("p2pnode")
-    shutil.rmtree(release, ignore_errors=True)
+    """Add this version's directories, each from a creator that learned from a peer."""
+    if CURRENT.exists():
+        return
     with tempfile.TemporaryDirectory(prefix="p2pnode-golden-") as place:
         for mode in LEARNING_MODES:
             network = MemoryNetwork()
@@ -69,8 +70,8 @@ async def write() -> None:
                     await other.join(node.addresses[0])
                     await until(partial(_has_learned_from_peer, node))
             facts = {key: getattr(node.status(), key) for key in KEPT}
-            shutil.copytree(directory, release / mode, ignore=shutil.ignore_patterns("lock"))
-            (release / mode / FACTS).write_text(json.dumps(facts, indent=1) + "\n", "utf-8")
+            shutil.copytree(directory, CURRENT / mode, ignore=shutil.ignore_patterns("lock"))
+            (CURRENT / mode / FACTS).write_text(json.dumps(facts, indent=1) + "\n", "utf-8")
 
 
 def _has_learned_from_peer(node: Node) -> bool:

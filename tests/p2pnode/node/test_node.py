@@ -22,6 +22,7 @@ from p2pnode.config.config import PRESETS
 from p2pnode.errors import ErrorCode
 from p2pnode.node.persistence import history_writer
 from p2pnode.protocols.api.events import PeerDown, PeerUp
+from p2pnode.protocols.wire.codec import VERSION
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.limits import EDGE
 from p2pnode.status.node import NodeReport, TrainerState
@@ -148,7 +149,7 @@ async def test_logs_and_disconnects_peer_that_sends_garbage(
         await until(lambda: any(isinstance(event, PeerUp) for event in events))
         peer = events[0].peer
         for _ in range(3):
-            attacker.send(peer, b"\x01\x01\n[PEER_FAULT peer=forged")
+            attacker.send(peer, bytes((VERSION, 1)) + b"\n[PEER_FAULT peer=forged")
         await until(lambda: any(isinstance(event, PeerDown) for event in events))
         lines = [record.getMessage() for record in caplog.records if record.name == "p2pnode.peers"]
         assert re.fullmatch(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 
 import pytest
 from hypothesis import settings
@@ -16,7 +17,7 @@ from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.gossip.rounds import Phase
-from p2pnode.protocols.wire.codec import decode
+from p2pnode.protocols.wire.codec import VERSION, decode, encode
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import (
@@ -285,12 +286,27 @@ TestAnything = Anything.TestCase
 TestAnything.settings = settings(max_examples=20, stateful_step_count=60, deadline=None)
 
 
-def test_hello_of_another_version_is_refused_without_a_penalty() -> None:
+@pytest.mark.parametrize(
+    ("version", "farewell", "expected"),
+    [
+        (VERSION + 1, "I am ann", f"ann speaks version {VERSION + 1} .* upgrade p2pnode here"),
+        (1, "you speak another version", "it speaks version 1 .* upgrade p2pnode there"),
+        (0, None, "it speaks version 0"),
+    ],
+)
+def test_a_peer_of_another_version_is_refused_by_name_and_without_a_penalty(
+    version: int, farewell: str | None, expected: str
+) -> None:
     bench = Bench()
     bench.up(1)
-    effects = bench.raw(1, bytes((2, 1)) + b"whatever version 2 says")
-    (report,) = Bench.of(fx.Report, effects)
-    assert report.kind is fx.ReportKind.REFUSED
-    assert "version 2" in report.text
+    bench.raw(1, bytes((version, 1)) + b"its hello")
     assert [m.reason for m in bench.sent(Bye, 1)] == [CloseReason.OTHER_VERSION]
+    bench.raw(1, bytes((version, 99)) + b"whatever else that version says")
+    if farewell is None:
+        bench.down(1)
+    else:
+        bench.raw(1, bytes((version,)) + encode(Bye(CloseReason.OTHER_VERSION, farewell))[1:])
+    (report,) = Bench.of(fx.Report, bench.all)
+    assert report.kind is fx.ReportKind.REFUSED
+    assert re.search(expected, report.text)
     assert bench.score(1) == 0

@@ -13,6 +13,7 @@ from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.gossip.local_model import PENALTY_BAD_MODEL
 from p2pnode.protocols.gossip.offers import PENALTY_BAD_OFFER
 from p2pnode.protocols.gossip.settings import GossipSettings
+from p2pnode.protocols.wire.codec import VERSION
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Neighbor, Offer, Ping, SignedOffer, Want
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_offer
@@ -408,7 +409,7 @@ def test_offer_table_is_bounded_and_forgets_offers_of_lost_peers() -> None:
 def test_bad_chunk_frees_the_fetch_slot_at_once() -> None:
     bench = bench_with(1, 2, limits=replace(LAPTOP, fetches_max=1))
     bench.say(1, offer_of(1, 1))
-    bench.raw(1, b"\x01\x0c" + digest_of((1, 1)) + bytes(5) + bytes(SIZE))
+    bench.raw(1, bytes((VERSION, 12)) + digest_of((1, 1)) + bytes(5) + bytes(SIZE))
     assert bench.score(1) > 0
     assert not gossip_mode(bench.core)._fetcher._fetching
     bench.say(2, offer_of(2, 1))

@@ -19,7 +19,7 @@ from p2pnode.protocols.replication import messages as ledger
 from p2pnode.protocols.replication.messages import COUNT_MAX
 from p2pnode.protocols.rounds.planned.gradients import GradientPart
 from p2pnode.protocols.wire import messages as m
-from p2pnode.protocols.wire.codec import decode, encode
+from p2pnode.protocols.wire.codec import VERSION, decode, encode
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
@@ -301,7 +301,11 @@ def test_round_trip(message: m.Message) -> None:
 @given(st.binary(max_size=300))
 @settings(max_examples=40, deadline=None)
 def test_random_bytes_raise_only_remote_error(data: bytes) -> None:
-    for frame in (data, b"\x01" + data, *(bytes((1, kind)) + data for kind in m.MESSAGES)):
+    for frame in (
+        data,
+        bytes((VERSION,)) + data,
+        *(bytes((VERSION, kind)) + data for kind in m.MESSAGES),
+    ):
         outcome(frame)
 
 

@@ -1,0 +1,50 @@
+"""The wire format never changes without its version. For files, see `tests.golden.directories`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import fields, is_dataclass
+from hashlib import sha256
+from typing import get_args, get_type_hints
+
+from p2pnode.protocols.wire.codec import VERSION
+from p2pnode.protocols.wire.messages import MESSAGES
+from tests import golden
+
+# Add a line for each new version. Replace one only if no node sends or accepts anything else than
+# before, as after a further example in `tests.golden`.
+FINGERPRINTS = {2: "96b51355a8d177cc"}
+
+# Other tests compare these files with the code.
+EXAMPLES = ("frames.txt", "payloads.txt", "downloads.txt", "ledgers.txt", "directions.txt")
+RECORDS = (
+    golden.Admission,
+    golden.Ban,
+    golden.MeasuredPart,
+    golden.Presence,
+    golden.ProgressRecord,
+    golden.SetupRecord,
+    golden.StatisticsPart,
+)
+
+
+def field_counts(annotation: object) -> Iterator[int]:
+    """A new field with a default would change no example."""
+    parts = get_args(annotation)
+    if isinstance(annotation, type) and is_dataclass(annotation):
+        hints = get_type_hints(annotation)
+        parts = tuple(hints[field.name] for field in fields(annotation))
+        yield len(parts)
+    for part in parts:
+        yield from field_counts(part)
+
+
+def test_the_wire_format_is_that_of_its_version() -> None:
+    types = [*(MESSAGES[number] for number in sorted(MESSAGES)), *RECORDS]
+    counts = [list(field_counts(each)) for each in types]
+    examples = [golden.FILE.with_name(name).read_text("utf-8") for name in EXAMPLES]
+    fingerprint = sha256(repr((counts, examples)).encode()).hexdigest()[:16]
+    assert FINGERPRINTS.get(VERSION) == fingerprint, (
+        "the wire format has changed: raise VERSION in protocols/wire/codec.py, run "
+        "`python -m tools.golden` and `python -m tools.snapshots`, and add the new fingerprint"
+    )
