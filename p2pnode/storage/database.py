@@ -169,7 +169,7 @@ def _other_version(path: Path, version: int) -> ConfigError:
             f"{path} was written by {'a newer' if is_newer else 'an older'} p2pnode, in version "
             f"{version} of the format, but this one reads version {STATE_VERSION}",
             "to go on with that data directory, or to export its model, install that p2pnode",
-            "to start anew, choose another data directory",
+            "to start over, choose another data directory",
         ),
         code=ErrorCode.NEWER_VERSION if is_newer else ErrorCode.OLDER_VERSION,
         subject=str(path),
