@@ -123,6 +123,20 @@ def test_samples_decide_the_weights_and_speed_does_not() -> None:
     assert error(members) < ERROR_MAX
 
 
+@pytest.mark.slow
+def test_the_variates_still_cancel_after_an_arrival() -> None:
+    *old, late = members = different(3)
+    late.learner.answer(Apply(tuple(train(old, 100))))
+    while not (first := late.work(old)).codes:
+        pass
+    for member in old:
+        member.learner.answer(Apply((first,)))
+    train(members, 50)
+    corrections = [member.learner.vote.correction for member in members]
+    variates = torch.stack([each.variate for each in corrections if each is not None])
+    assert variates.sum(0).norm() < 0.1 * variates.norm(dim=1).mean()
+
+
 @pytest.mark.quality
 def test_the_variates_heal_after_a_departure_and_after_a_restart() -> None:
     members = different(3)
