@@ -27,6 +27,7 @@ SECTIONS = {
         "pause": "p2pnode.cli.node.control",
         "resume": "p2pnode.cli.node.control",
         "proceed": "p2pnode.cli.node.control",
+        "accept": "p2pnode.cli.node.control",
         "finish": "p2pnode.cli.node.control",
         "stop": "p2pnode.cli.node.control",
         "rollback": "p2pnode.cli.node.export",

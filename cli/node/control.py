@@ -1,4 +1,4 @@
-"""The commands `status`, `peers`, `invite`, `pause`, `resume`, `proceed`, `finish` and `stop`.
+"""The commands that control a running node, such as `status`, `invite`, `pause` and `stop`.
 
 They use the daemon's control socket, whose permissions decide who may run them. If no daemon runs,
 `invite` and `peers ban` change the data directory instead, and the other members
@@ -22,7 +22,7 @@ from p2pnode.cli.render import Document, ExitStatus, Screen, counted, table
 from p2pnode.config.config import check_peer
 from p2pnode.config.invitation import USES, date
 from p2pnode.config.loading import load
-from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning, with_hints
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.monitoring.directories import latest_run_directory
 from p2pnode.protocols.core.status import LinkStatus
@@ -298,24 +298,55 @@ def proceed(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson
     Screen(as_json).answer(answer, message=message)
 
 
-def finish(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
-    """End an open-ended run for all connected members, with one model.
+def accept(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
+    """Accept that this node's data have truly changed.
 
-    Only the swarm's creator can do this, in sparse mode. Daemons then exit, and `p2pnode export`
-    writes the model. Waits until this node has it.
+    The node stops dropping rounds whose steps have suddenly become far longer, and serves the
+    shared model even if that is worse on its data. Check the data first: a broken sensor looks the
+    same, and would damage the model of all members.
     """
+    answer = _ask_when_ready(node_directory(data_dir, config), {"do": "accept"})
+    message = "accepted; the node publishes its next rounds, and serves the shared model"
+    if not answer["was_needed"]:
+        message = "accepted, although the node was neither dropping rounds nor keeping a model"
+    Screen(as_json).answer(answer, message=message)
+
+
+def finish(
+    force: Annotated[
+        bool, typer.Option("--force", help="Finish even if this node is cut off from the others.")
+    ] = False,
+    data_dir: DataDir = None,
+    config: ConfigFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """End an open-ended run for all members.
+
+    Only the swarm's creator can do this. Daemons then exit, and `p2pnode export` writes the model,
+    which is the same for all in sparse and scalars mode. Waits until this node has it. A member
+    that is offline gets the end from any member that it meets later.
+    """
+    from p2pnode.notices import printable
+    from p2pnode.protocols.wire.quoting import list_names
+    from p2pnode.status.progress import MODELS_DIFFER
     from p2pnode.storage.runs import read_runs
 
     directory = node_directory(data_dir, config)
-    is_finished = _ask_when_ready(directory, {"do": "finish"})["finished"]
+    answer = _ask_when_ready(directory, {"do": "finish", "force": force})
     try:
-        while not is_finished:
+        while not answer["finished"]:
             time.sleep(RETRY_INTERVAL_S)
-            is_finished = _ask_when_ready(directory, {"do": "finish"})["finished"]
+            answer = _ask_when_ready(directory, {"do": "finish", "force": True})
     except (NotRunning, ControlError):  # A daemon exits at the end.
         if not read_runs(directory)[-1].is_final:
             raise
-    Screen(as_json).answer({"finished": True}, message="the run has ended with one model")
+    ending = " with one model" if answer["is_one_model"] else f"; {MODELS_DIFFER}"
+    message = f"the run has ended{ending}"
+    if answer["absent"]:
+        absent = printable(list_names(answer["absent"]))
+        hint = f"to pass the end on to {absent}, start them and a finished member again"
+        message = with_hints(message, hint)
+    Screen(as_json).answer(answer | {"finished": True}, message=message)
 
 
 def stop(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:

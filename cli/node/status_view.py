@@ -77,6 +77,7 @@ _ADDRESS_REACH = {
 _TRAINER_STATES = {
     TrainerState.FAILING: "failing",
     TrainerState.IDLE: "idle, because the loss has stopped falling",
+    TrainerState.FINISHED: "finished",
     TrainerState.EVALUATING: "only evaluating",
     TrainerState.NO_SAMPLES: "waiting for samples",
 }

@@ -303,10 +303,17 @@ class Config(LearningSettings):
     )
     on_plateau: str = setting(
         AUTO,
-        "Action of a daemon whose validation loss stops improving before its first peer arrives. "
-        "auto: idle until then, unless the training data is a Dataset. continue: keep training.",
+        "Action of a daemon in an open-ended run once its validation loss stops improving. auto: "
+        "train only while another member's loss improves. continue: keep training.",
         choices=(AUTO, "continue"),
         in_loops=False,
+    )
+    on_data_change: str = setting(
+        "ask",
+        "Action of a member whose steps have suddenly become far longer, as with a broken sensor "
+        "or entirely new data. ask: drop its rounds until `p2pnode accept`. accept: do that after "
+        "ten rounds, at the risk of ruining the shared model.",
+        choices=("ask", "accept"),
         modes=("sparse",),
     )
     checkpoint_every_s: float = setting(

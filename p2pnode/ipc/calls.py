@@ -87,6 +87,11 @@ class ReadStatus(Request[NodeStatus]):
 
 
 @dataclass(frozen=True, slots=True)
+class DeclareChange(Request[bool]):
+    """See `Node.accept_change`."""
+
+
+@dataclass(frozen=True, slots=True)
 class ReadProgress(Request[SwarmProgress]):
     """Return how far the members are."""
 
@@ -219,6 +224,7 @@ CALLS: tuple[type[Request[Any]], ...] = (
     AwaitUpdates,
     ApplyArrived,
     ReadStatus,
+    DeclareChange,
     ReadProgress,
     ReportSteps,
     Publish,

@@ -118,8 +118,7 @@ class Ready:
         traits: What the model computes. They are sent to peers, and must not depend on local data.
         buffer: The task's `SampleBuffer`, if it has one.
         step_sizes: The run's `ScalarsConfig` as text, if the mode has one.
-        may_idle: True if the task gives no reason to keep training after a plateau: it has a loss,
-            and its training data can't grow.
+        has_fixed_data: True if the task's training data can't change.
         setup: A task's setup, or None if it has no samples yet. A loop reports its setup later.
     """
 
@@ -145,7 +144,7 @@ class Ready:
     traits: tuple[Trait, ...] = ()
     buffer: BufferReady | None = None
     step_sizes: str = ""
-    may_idle: bool = False
+    has_fixed_data: bool = False
     setup: Setup | None = None
 
     @property

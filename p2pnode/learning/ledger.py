@@ -125,6 +125,8 @@ class LedgerLearner(Learner):
         if self.model.add(*job.add):
             self._after_apply()
             self.guard.on_applied(job.add)
+        if job.is_at_rest:
+            self.guard.accept_small_loss()
         if job.is_final:
             self.guard.reset()
 

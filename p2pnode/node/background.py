@@ -185,6 +185,18 @@ class BackgroundNode:
         """
         return self.call(Node.status)
 
+    def accept_change(self) -> bool:
+        """Declare that this node's data have truly changed. See `Node.accept_change`.
+
+        Returns:
+            False if the node was neither dropping rounds nor keeping an earlier model.
+
+        Raises:
+            ConfigError: The mode is not `sparse`, or the node is paused.
+            NotRunning: The node is not running.
+        """
+        return self.call(Node.accept_change)
+
     def call(self, function: Callable[[Node], Awaitable[Result] | Result]) -> Result:
         """Run a function on the node's event loop, to use any method of `Node`.
 

@@ -11,6 +11,7 @@ from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.discovery.runner import Discovery
 from p2pnode.network.transport import Transport
 from p2pnode.node.jobs.job_queue import JobQueue
+from p2pnode.node.jobs.plateau_watch import PlateauWatch
 from p2pnode.node.jobs.sample_intake import SampleIntake
 from p2pnode.node.persistence.checkpointing import CheckpointWriter
 from p2pnode.node.persistence.disk_writer import DiskWriter
@@ -57,4 +58,5 @@ class Components(MemberComponents):
     metrics: MetricsRecorder
     history: HistoryWriter
     intake: SampleIntake | None  # None unless the task has a `SampleBuffer`.
+    bursts: SampleIntake | PlateauWatch | None  # None if this node is never satisfied.
     ledger_writer: LedgerWriter | None  # None in modes without a ledger.

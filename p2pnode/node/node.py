@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from p2pnode.config.config import CUSTOM_LOOP, Config
-from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import (
     ConfigError,
     ErrorCode,
@@ -63,14 +62,13 @@ from p2pnode.node.weights import (
 from p2pnode.notices import printable
 from p2pnode.protocols.api.effects import Effect, PaceChanged, SetupChecked
 from p2pnode.protocols.api.events import (
+    AcceptChange,
     Activity,
     ActivityChanged,
     BandwidthAllowed,
     EndRun,
     Leave,
-    MergeOnly,
     Pause,
-    PauseModels,
     PauseReason,
     Proceed,
     SetupMeasured,
@@ -84,6 +82,7 @@ from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.alerts import Alert, AlertCode, AlertLog
 from p2pnode.status.node import NodeReport, NodeState, NodeStatus, StoragePart, TrainerState
 from p2pnode.status.progress import (
+    MODELS_DIFFER,
     collect_progress,
     contributions,
     describe_minority,
@@ -259,18 +258,13 @@ class Node:
         self._version = parts.jobs.progress.version
         if self._entry.is_finished:
             parts.jobs.checkpoints.keep_last()
-        evaluations = self._evaluations = EvaluationExchange(
-            parts,
-            snapshot=driver.snapshot,
-            post_event=driver.post_event,
-            on_idle_changed=self._allow_steps,
+        self._evaluations = EvaluationExchange(
+            parts, snapshot=driver.snapshot, post_event=driver.post_event
         )
         parts.jobs.evaluator.on_evaluated = self._on_evaluated
-        parts.jobs.evaluator.is_needed = evaluations.needs_evaluation
         for work in (
             parts.active_hours.run(),  # First, so that a suspended node starts nothing.
             parts.jobs.run(),
-            evaluations.run(),
             self._record_first_peer(parts),
             self._watch_for_rollback(),
             parts.data_cap.run(self._limit_bandwidth, self._planned_bytes),
@@ -280,10 +274,12 @@ class Node:
             parts.history.run(lambda: history_figures(parts, self.report()), self._is_idle),
         ):
             driver.spawn(work)
-        if parts.intake is not None or parts.config.evaluate_only:
+        if parts.bursts is not None or parts.config.evaluate_only:
             self._allow_steps()  # Before the core's first tick.
+        if parts.bursts is not None:
+            self._follow_bursts()
+            driver.spawn(parts.bursts.run(self._follow_bursts))
         if parts.intake is not None:
-            driver.spawn(parts.intake.run(self._on_intake_changed))
             driver.spawn(parts.intake.sync_forever())
         if parts.ledger_writer is not None:
             known = driver.snapshot().of(LedgerStatus)
@@ -543,7 +539,9 @@ class Node:
         if self._entry.is_finished:
             log.info("that run had finished before this start; to train again, %s", NEW_RUN_HINT)
         elif not self.config.evaluate_only:
-            if warning := describe_minority(members):
+            if self.config.mode_spec.exchanges_models:
+                log.info("that is this node's model; %s", MODELS_DIFFER)
+            elif warning := describe_minority(members):
                 log.warning("%s", printable(warning))
             await self.checkpoint()
             await self._entry.finish(parts.jobs.ledger_jobs.steps, members)
@@ -655,8 +653,6 @@ class Node:
         parts = self._running
         parts.jobs.progress.is_paused = paused
         self._allow_steps()
-        if parts.config.mode_spec.exchanges_models:
-            self._driver.post_event(PauseModels(paused))
         return paused
 
     def proceed(self) -> list[str]:
@@ -693,62 +689,130 @@ class Node:
         self._running.jobs.checkpoints.request()
         return names
 
-    def finish(self) -> bool:
-        """End an open-ended run in `sparse` mode for all connected members, with one model.
+    def accept_change(self) -> bool:
+        """Declare that this node's data have truly changed, and that its sensor is not broken.
 
-        Daemons then stop. Embedded nodes stop training, and keep serving that model.
+        A node drops rounds whose steps have suddenly become far longer (alert `rounds-dropped`),
+        and keeps its last good model while the shared model is worse (alert `model-kept`). After
+        this call, it publishes its next rounds, and serves the shared model. If its data are wrong
+        after all, that damages the model of all members.
 
         Returns:
-            True once this node has the final model. Call this again to find out.
+            False if the node was neither dropping rounds nor keeping an earlier model.
 
         Raises:
-            ConfigError: This member is not the swarm's creator, or the run is of another kind.
+            ConfigError: The mode is not `sparse`, or the node is paused.
             NotRunning: The node is not running.
         """
         parts = self._running
-        if parts.config.mode != "sparse" or self._pace.longest_plan:
+        if parts.config.mode != "sparse":
             raise ConfigError(
-                "only an open-ended run in sparse mode can be finished this way; a planned run "
-                "ends with its plans, and `p2pnode stop` stops one node",
+                f"there is nothing to accept in {parts.config.mode} mode, which drops no rounds",
                 code=ErrorCode.INVALID_REQUEST,
+            )
+        if parts.jobs.progress.is_paused:
+            message = with_hints("a paused node can't accept a change", "resume it first")
+            raise ConfigError(message, code=ErrorCode.INVALID_REQUEST)
+        ledger = self._driver.snapshot().of(LedgerStatus) or LedgerStatus()
+        self._driver.post_event(AcceptChange())
+        if parts.bursts is not None:
+            parts.bursts.start_burst()
+        return ledger.keeps_model or parts.jobs.ledger_jobs.strides.consecutive_drops > 0
+
+    def finish(self, *, force: bool = False) -> bool:
+        """End an open-ended run for all members.
+
+        In `sparse` and `scalars` mode, all end with one model. In the other modes, each keeps its
+        own. Daemons then stop. Embedded nodes stop training, and keep serving their model. A member
+        that is offline gets the end from any member that it meets later.
+
+        Args:
+            force: End the run even if this node is cut off from the other members. They then
+                discard what they have learned since their last contact with it.
+
+        Returns:
+            True once this node has its final model. Call this again to find out.
+
+        Raises:
+            ConfigError: This member is not the swarm's creator, is cut off or outside its active
+                hours, or the run is planned.
+            NotRunning: The node is not running.
+        """
+        parts = self._running
+        if self._pace.longest_plan:
+            raise ConfigError(
+                with_hints(
+                    "this run is planned, so it ends with its members' plans",
+                    "to stop one node, run `p2pnode stop`",
+                ),
+                code=ErrorCode.INVALID_REQUEST,
+            )
+        if parts.access.roster.creator is None:
+            raise ConfigError(
+                with_hints(
+                    "an open swarm has no creator who could end its run",
+                    "run `p2pnode stop` on each node",
+                ),
+                code=ErrorCode.CREATOR_ONLY,
             )
         if parts.access.roster.creator != parts.identity.peer:
             raise ConfigError(
                 "only the swarm's creator can end a run for all members; run this on its node",
                 code=ErrorCode.CREATOR_ONLY,
             )
+        if not self._pace.has_end:
+            self._check_can_finish(force=force)
         self._driver.post_event(EndRun())
         return self._has_final_model or (
             self._task == CUSTOM_LOOP and self._pace.phase is Phase.OVER
         )
 
-    def _on_intake_changed(self, state: TrainerState) -> None:
-        """An idle device stands by, so the others must not report it as absent."""
+    def _check_can_finish(self, *, force: bool) -> None:
+        """The creator's ledger becomes final, however much the others have learned without it."""
+        parts = self._running
+        if parts.active_hours.suspended:
+            message = with_hints(
+                "this node is outside its active hours, so no member would get the run's end",
+                "repeat this during those hours",
+            )
+            raise ConfigError(message, code=ErrorCode.NOT_CONNECTED)
+        ledger = self._driver.snapshot().of(LedgerStatus)
+        if force or ledger is None or len(parts.access.roster.members) < 2:
+            return
+        if not (self.status().peers and ledger.caught_up):
+            message = with_hints(
+                "this node may lack the other members' latest updates, which they would discard",
+                "repeat this once it is connected to a member, and has caught up",
+                "to end the run with this node's model anyway, add --force (force=True in Python)",
+            )
+            raise ConfigError(message, code=ErrorCode.NOT_CONNECTED)
+
+    def _follow_bursts(self) -> None:
+        """An idle member stands by, so it wakes nobody, and nobody reports it as absent."""
         if (intake := self._running.intake) is not None:
             self._report_setup(intake.setup)
-        is_idle = state is TrainerState.IDLE
-        self._driver.post_event(
-            ActivityChanged(Activity.SATISFIED if is_idle else Activity.TRAINING)
-        )
+        activity = Activity.SATISFIED if self._is_idle() else Activity.TRAINING
+        self._driver.post_event(ActivityChanged(activity))
         self._allow_steps()
 
     def _is_idle(self) -> bool:
-        reasons = (self._running.intake, self._evaluations)
-        return self.config.evaluate_only or any(reason and reason.is_idle for reason in reasons)
+        bursts = self._running.bursts
+        is_satisfied = bursts is not None and bursts.state is not TrainerState.WORKING
+        return self.config.evaluate_only or is_satisfied
 
     def _allow_steps(self) -> None:
         """Stop or resume local steps, according to a pause, a hold and the reasons to idle."""
         parts = self._running
-        is_idle = self._is_idle()
-        if parts.ledger_writer is not None:
-            progress = parts.jobs.progress
-            has_no_samples = parts.intake and parts.intake.state is TrainerState.NO_SAMPLES
-            reason = PauseReason.USER if progress.is_paused else PauseReason.IDLE
-            if parts.config.evaluate_only or has_no_samples or self._is_held:
-                reason = PauseReason.WAITING
-            self._driver.post_event(Pause(progress.is_paused or self._is_held or is_idle, reason))
-        elif parts.config.base_mode == MODELS_MODE:
-            self._driver.post_event(MergeOnly(is_idle))
+        is_paused = parts.jobs.progress.is_paused
+        has_no_samples = parts.intake is not None and parts.intake.state is TrainerState.NO_SAMPLES
+        is_waiting = parts.config.evaluate_only or has_no_samples or self._is_held
+        # A waiting node must follow a ledger in any case, but a pause ends the merging of models.
+        if is_waiting and not (is_paused and parts.config.mode_spec.exchanges_models):
+            reason = PauseReason.WAITING
+        else:
+            reason = PauseReason.USER if is_paused else PauseReason.IDLE
+        takes_no_steps = is_paused or is_waiting or self._is_idle()
+        self._driver.post_event(Pause(takes_no_steps, reason, is_serving=parts.intake is not None))
 
     def add_sample(self, inputs: ArrayLike | Tensor, target: ArrayLike | Tensor) -> None:
         """Add a sample to the task's `SampleBuffer`. Any thread may call this.

@@ -36,7 +36,8 @@ class ControlledNode(Protocol):
     def status(self) -> NodeStatus: ...
     def pause(self, paused: bool) -> bool: ...
     def proceed(self) -> list[str]: ...
-    def finish(self) -> bool: ...
+    def accept_change(self) -> bool: ...
+    def finish(self, *, force: bool = False) -> bool: ...
     async def until_started(self, seconds: float) -> None: ...
     async def checkpoint(self) -> object: ...
     async def export(self, path: Path) -> object: ...
@@ -92,8 +93,14 @@ async def handle_request(
             return {"paused": node.pause(action == "pause")}
         case {"do": "proceed"}:
             return {"without": node.proceed()}
+        case {"do": "accept"}:
+            return {"was_needed": node.accept_change()}
         case {"do": "finish"}:
-            return {"finished": node.finish()}
+            is_one_model = not node.config.mode_spec.exchanges_models
+            is_finished = node.finish(force=request.get("force") is True)
+            members = node.status().members
+            absent = [each.name for each in members if each.is_absent or each.has_left]
+            return {"finished": is_finished, "is_one_model": is_one_model, "absent": absent}
         case {"do": "invite" | "ban"}:
             return node.admission.do(request)
         case {"do": "export" | "join" as action}:
@@ -103,7 +110,8 @@ async def handle_request(
                 subject=_REQUIRED_FIELDS[action],
             )
     actions = (
-        "status, peers, stop, export, checkpoint, join, pause, resume, proceed, finish, invite, ban"
+        "status, peers, stop, export, checkpoint, join, pause, resume, proceed, accept, finish, "
+        "invite, ban"
     )
     raise ConfigError(
         f"unknown request '{str(request['do'])[:40]}'; expected one of {actions}",

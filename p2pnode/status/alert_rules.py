@@ -16,6 +16,7 @@ from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
 from p2pnode.config.units import format_size
 from p2pnode.errors import redact
 from p2pnode.protocols.api.jobs import Drift
+from p2pnode.protocols.sparse.stride import PERSISTENT_DROPS
 from p2pnode.protocols.wire.quoting import list_names, quote
 from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.holdup import HoldupCause
@@ -41,7 +42,6 @@ NO_PEERS_GRACE_S = 60.0
 JOINING_GRACE_S = 15.0
 # A conflict normally ends with one download of a checkpoint. Not tuned.
 CONFLICT_GRACE_S = 120.0
-PERSISTENT_DROPS = 10  # Fewer dropped rounds in a row are only counted. Not tuned.
 PLAN_RATIO_MAX = 3  # With 1:4, equal steps gained five points. Not tuned.
 
 _STORAGE_NAMES = {
@@ -203,7 +203,8 @@ def _mistake_alerts(status: NodeStatus) -> Iterator[Alert]:
             Severity.WARNING,
             "this node's steps have become far longer than before, and than its peers' steps, so "
             f"it has dropped its last {status.strides.consecutive_drops} rounds",
-            remedy="check its data and its learning rate; if the change is intended, restart it",
+            remedy="check its data and its learning rate; if the change is right, run "
+            f"{command('accept', Path(status.data_dir))}",
         )
     for member in status.refused_members:
         yield _alert(
@@ -364,9 +365,7 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.MODEL_KEPT,
             Severity.WARNING if ledger.paused else Severity.INFO,
             "the shared model has become worse on local data, so this node serves an earlier one",
-            remedy="resume this node, so that its training repairs the shared model"
-            if ledger.paused
-            else "wait while this node trains to repair the shared model",
+            remedy=_remedy_for_kept_model(status),
         )
     for conflict in ledger.conflicts:
         if conflict.since_s >= CONFLICT_GRACE_S:
@@ -398,6 +397,15 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
             remedy=f"{_COMPARE_DATA}, or have the swarm's creator run {ban}",
             subject=peer,
         )
+
+
+def _remedy_for_kept_model(status: NodeStatus) -> str:
+    if status.paused:
+        return "resume this node, so that its training repairs the shared model"
+    if status.ledger is not None and not status.ledger.paused:
+        return "wait while this node trains with the others"
+    accept = command("accept", Path(status.data_dir))
+    return f"{_COMPARE_DATA}; to serve the shared model anyway, run {accept}"
 
 
 def _run_alerts(status: NodeStatus) -> Iterator[Alert]:

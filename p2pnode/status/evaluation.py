@@ -25,7 +25,7 @@ class MemberEvaluation:
         model: A digest of the evaluated weights, or empty if the model is sharded.
         position: How far training had come: the ledger's entries, or the age of a whole model.
         is_pooled: False if that is too far from the model that this node has evaluated.
-        has_plateaued: True if the member has a `SampleBuffer`, and idles on a plateau.
+        has_plateaued: True if the member is a device or a daemon whose loss has stopped falling.
         evaluates_only: True if the member never trains.
     """
 

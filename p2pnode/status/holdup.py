@@ -117,7 +117,7 @@ def _find_cause(member: MemberProgress, progress: SwarmProgress, now: float) -> 
 
 def _describe(member: MemberProgress, cause: HoldupCause, now: float) -> str:
     wait = _wait_of(member)
-    step = f"step {member.steps:,} of {member.plan:,}"
+    step = f"step {member.steps:,}" + (f" of {member.plan:,}" if member.plan else "")
     silence = format_duration(now - (wait.silent_since or now))
     match cause:
         case HoldupCause.REFUSED:

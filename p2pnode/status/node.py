@@ -43,7 +43,8 @@ class TrainerState(StrEnum):
 
     WORKING = "working"  # It completes its jobs.
     FAILING = "failing"  # `TrainerStatus.failure` has the reason.
-    IDLE = "idle"  # No samples are new, and the test loss has stopped falling.
+    IDLE = "idle"  # The test loss has stopped falling, and no peer has woken this node.
+    FINISHED = "finished"  # The run has ended, and the node only serves its final model.
     EVALUATING = "evaluating-only"  # The setting `evaluate_only` is on.
     NO_SAMPLES = "no-samples"  # The task's `SampleBuffer` has too few, so the node only receives.
 

@@ -20,6 +20,7 @@ from p2pnode.protocols.wire.quoting import list_names, quote
 
 RUN_ID_DIGITS = 8
 LISTED_MAX = 12  # Members in one line.
+MODELS_DIFFER = "in this mode, each member ends with a slightly different model"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,14 +82,18 @@ def members_of(core: CoreStatus) -> tuple[MemberProgress, ...]:
 
 
 def contributions(members: Sequence[MemberProgress]) -> tuple[Contribution, ...]:
-    """Return the members that train with a plan, or have seen the end, ordered by their names."""
+    """Return the members that train with a plan, or have trained in a run that has ended.
+
+    They are ordered by their names.
+    """
+    has_ended = any(each.has_same_ledger for each in members)
     trainers = [
         each
         for each in members
-        if (each.plan or each.has_same_ledger) and each.activity is not Activity.EVALUATING
+        if (each.plan or each.has_same_ledger or (has_ended and each.steps))
+        and each.activity is not Activity.EVALUATING
     ]
     front = min(1.0, max((each.steps / each.plan for each in trainers if each.plan), default=0.0))
-    has_ended = any(each.has_same_ledger for each in members)
     return tuple(
         Contribution(
             id=each.id,

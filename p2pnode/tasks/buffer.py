@@ -37,9 +37,10 @@ class SampleBuffer:
 
     Create it in the task function, and pass `train` and `test` to `Task`. The node may then start
     without samples. It trains once it has 32 or is full, and idles when the test loss has stopped
-    falling. New samples wake it, but a converged model trains for at most a twentieth of the time.
-    The samples are kept in the data directory, and in the memory of the training process. The modes
-    `sparse` and `models` support a buffer, without a privacy budget.
+    falling. Once the model has converged, new samples wake it for at most a twentieth of the time.
+    It also trains while another member does. The samples are kept in the data directory, and in the
+    memory of the training process. The modes `sparse` and `models` support a buffer, without a
+    privacy budget.
 
     Args:
         inputs: The inputs of one typical sample, without a batch dimension: a tensor, an array or

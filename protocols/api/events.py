@@ -142,16 +142,30 @@ class PauseReason(Enum):
     """Why a node takes no steps, which decides how far it follows its peers."""
 
     USER = "user"  # It keeps its last good model while the shared model is worse.
-    IDLE = "idle"  # The same, and it trains meanwhile.
+    IDLE = "idle"  # The same, but it trains with peers that are not satisfied; see `waking`.
     WAITING = "waiting"  # It follows them in any case, because it must agree or has no data.
 
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Pause or resume training in a ledger mode. Existing entries are still spread and applied."""
+    """Pause or resume local steps.
+
+    Entries are still spread and applied, and models are still served. Peers' models are fetched and
+    merged too, unless the user has paused the node.
+
+    Attributes:
+        is_serving: True if an application predicts with the model. An idle node then also keeps its
+            last good model while a peer has woken it.
+    """
 
     paused: bool
     reason: PauseReason = PauseReason.USER
+    is_serving: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class AcceptChange:
+    """A person has found that this node's far longer steps, or a worse shared model, are right."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,20 +316,6 @@ class PublishStatistics:
     at: float
 
 
-@dataclass(frozen=True, slots=True)
-class PauseModels:
-    """Pause or resume training and new fetches. Existing models are still served."""
-
-    paused: bool
-
-
-@dataclass(frozen=True, slots=True)
-class MergeOnly:
-    """Stop or resume local steps in `models` mode. Peers' models are still merged and passed on."""
-
-    on: bool
-
-
 LedgerEvent = (
     StepsTaken
     | Applied
@@ -326,6 +326,7 @@ LedgerEvent = (
     | RolledBack
     | SaveRequested
     | Pause
+    | AcceptChange
     | Finish
     | ModelImproving
     | BandwidthAllowed
@@ -347,8 +348,6 @@ Event = (
     | Admit
     | BanPeer
     | BulkAllowed
-    | PauseModels
-    | MergeOnly
     | ModelEvaluated
     | SetupMeasured
     | ActivityChanged

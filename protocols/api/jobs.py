@@ -177,7 +177,7 @@ class Verdict(Enum):
     """
 
     GOOD = "good"  # It passes, or there is no validation data.
-    WORSE = "worse"  # The last good model is served instead, until training has had its chance.
+    WORSE = "worse"  # The last good model is served, until the loss shrinks or is accepted.
     SUSPECT = "suspect"  # A checkpoint that has lost most of the progress. It needs a probation.
     BAD = "bad"  # A checkpoint that is useless, or has failed its probation.
 
@@ -256,6 +256,7 @@ class Terms:
             the fragment. It is infinite while the links are not ready.
         interval_s: Goes into the update's header; see `UpdateHeader`.
         is_on_hold: True while the node works on the sum. Even a required fragment waits for that.
+        accepted_changes: The number of `AcceptChange` events since the node's start.
     """
 
     first: int
@@ -272,6 +273,7 @@ class Terms:
     compute_s: float = 0.0
     interval_s: float = 0.0
     is_on_hold: bool = False
+    accepted_changes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,6 +308,7 @@ class Apply(Request[Applied]):
             before anything is added.
         guards_model: Whether to keep the shared model, in case the sum becomes worse.
         statistics: The shared model's running statistics, or None if they are unchanged.
+        is_at_rest: True if all members have stopped training, so that a small loss is accepted.
         is_final: True if the run ends with this sum, which is then served even if it is worse.
     """
 
@@ -313,6 +316,7 @@ class Apply(Request[Applied]):
     forget: tuple[LogId, ...] = ()
     guards_model: bool = False
     statistics: PooledStatistics | None = None
+    is_at_rest: bool = False
     is_final: bool = False
 
 

@@ -114,6 +114,7 @@ class ModelState:
         copy_s: The time in which this node can send one copy of an update, or 0 if unknown.
         routes: The forwarder of its updates for each peer that has one; see `planned.routes`.
         setup_check: See `protocols.records.setup_mode`, which keeps this up to date.
+        satisfied: The peers that have stated that they need no training; see `protocols.waking`.
     """
 
     digest: Digest
@@ -134,6 +135,7 @@ class ModelState:
     copy_s: float = 0.0
     routes: Mapping[PeerId, PeerId] = field(default_factory=dict)
     setup_check: SetupCheck = SetupCheck.PASSED
+    satisfied: frozenset[PeerId] = frozenset()
 
     @property
     def shared_digest(self) -> bytes:

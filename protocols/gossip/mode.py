@@ -11,14 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from p2pnode.protocols.api.events import (
-    BulkAllowed,
-    Event,
-    Merged,
-    MergeOnly,
-    ModelTrained,
-    PauseModels,
-)
+from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, ModelTrained, Pause
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
@@ -52,7 +45,7 @@ class GossipMode(LearningMode):
     """The `models` mode. It resumes from `context.saved`."""
 
     messages: frozenset[type] = frozenset({SignedOffer, Gone, Have})
-    events: frozenset[type] = frozenset({ModelTrained, Merged, BulkAllowed, PauseModels, MergeOnly})
+    events: frozenset[type] = frozenset({ModelTrained, Merged, BulkAllowed, Pause})
 
     def __init__(self, settings: GossipSettings, context: ModeContext) -> None:
         self._context = context
@@ -104,12 +97,10 @@ class GossipMode(LearningMode):
                 self._rounds.on_merged(event, turn)
             case BulkAllowed():
                 self._fetcher.on_bulk_changed(turn)
-            case PauseModels(paused):
-                self._rounds.paused = paused
-                self._fetcher.paused = paused
+            case Pause():
+                self._rounds.wake_rule.on_pause(event)
+                self._fetcher.paused = self._rounds.paused
                 self.tick(turn)
-            case MergeOnly(on):
-                self._rounds.merges_only = on
 
     def status(self) -> GossipStatus:
         local = self._rounds.local
@@ -148,6 +139,7 @@ class GossipMode(LearningMode):
             check_author(signed, self._context)
             self._merged.record_signed(offer)
             link.models.offers += 1
+            self._rounds.wake_rule.on_update(offer.author, turn.now)
             known = KnownOffer(signed, at=turn.now, age_s=0.0, sources=[link.peer], since=turn.now)
             self._fetcher.add_offer(known, turn)
 

@@ -12,8 +12,9 @@ only one part in k + 1 comes from this node's latest steps, which no other node 
 the merged model instead halves the swarm's learning speed. The merge comes after the idle time, so
 that peers' progress is passed on a round earlier.
 
-A node that has nothing to learn only merges (`MergeOnly`). It offers the result if an input had new
-steps, so that progress crosses such nodes, and a swarm of them falls silent.
+A node that has nothing to learn only merges, unless a peer wakes it (see `waking`). It offers the
+result if an input had new steps, so that progress crosses such nodes, and a swarm of them falls
+silent.
 
 Sources: Ormándi, Hegedűs and Jelasity (2013) and Hegedűs, Danner and Jelasity (2021) on gossip
 learning; De Vos et al. (2023) on drawing new partners in each round.
@@ -34,6 +35,7 @@ from p2pnode.protocols.gossip.model_fetcher import ModelFetcher
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.gossip.weights import ClaimedAges, merge_weights
 from p2pnode.protocols.learning_mode import ModeContext
+from p2pnode.protocols.waking import WakeRule
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import remember
 from p2pnode.protocols.wire.messages import Offer, SignedOffer
@@ -79,8 +81,7 @@ class Rounds:
         self._model = context.model
         self._fetcher = fetcher
         self.phase = Phase.RESTING
-        self.paused = False
-        self.merges_only = False
+        self.wake_rule = WakeRule(context)
         self._merged_ages: dict[PeerId, int] = {}  # The age of each author's last merged model.
         self.local = LearnedModel(context)
         self.ages = ClaimedAges()
@@ -91,6 +92,16 @@ class Rounds:
         self._merging: tuple[Offer, ...] = ()
         self._steps_since_merge = 0
         self._newest_offer: SignedOffer | None = None
+
+    @property
+    def paused(self) -> bool:
+        """True if the node neither trains nor merges."""
+        return self.wake_rule.is_stopped
+
+    @property
+    def merges_only(self) -> bool:
+        """True if the node takes no steps, but still merges."""
+        return not (self.paused or self.wake_rule.may_train)
 
     @property
     def deadline(self) -> float:
@@ -137,6 +148,7 @@ class Rounds:
         assert 0 < event.size <= self._context.model_bytes_max, "the encoding exceeded its limit"
         self.local.take_steps(event, turn)
         self._steps_since_merge += event.steps
+        self.wake_rule.on_round(turn.now)
         if event.steps:
             self._step_s = (turn.now - self._training_started_at) / event.steps
         # Once the privacy budget is spent, a round without steps offers nothing.

@@ -114,6 +114,7 @@ class ScalarsSettings:
     mode: ClassVar[str] = "scalars"
     trains_without_entries: ClassVar[bool] = False  # Every step is an entry.
     is_loop: ClassVar[bool] = False
+    on_data_change: ClassVar[str] = "ask"  # No round is ever dropped.
     # No local model could preserve dropped entries, so histories are merged whenever possible.
     merge_entries_max: ClassVar[float] = math.inf
     weight_unit: ClassVar[int] = 256  # Members must agree on it, but may have other rounds.
@@ -152,6 +153,7 @@ class SparseSettings:
         code: Name of the `SparseCode`, which includes the model's number of parameters.
         cycle_s: Minimum time between the starts of two rounds.
         is_loop: True if a training loop takes the steps. It gets `TermsChanged` in place of jobs.
+        on_data_change: With "accept", dropping many rounds in a row counts as an `AcceptChange`.
     """
 
     mode: ClassVar[str] = "sparse"
@@ -162,6 +164,7 @@ class SparseSettings:
     code: str = "sparse-1000"
     cycle_s: float = 0.0
     is_loop: bool = False
+    on_data_change: str = "ask"
 
     @property
     def entries_per_round(self) -> int:

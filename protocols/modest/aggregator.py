@@ -6,6 +6,8 @@ the current aggregator has failed, or if no peer announces any round after it st
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.modest.follower import EnterRound
@@ -20,7 +22,7 @@ from p2pnode.protocols.modest.messages import (
     sign_round,
 )
 from p2pnode.protocols.modest.model_cache import CachedModel, ModelCache
-from p2pnode.protocols.modest.ordering import ROUND_MODULUS, extend_history
+from p2pnode.protocols.modest.ordering import ROUND_MODULUS, extend_history, successors
 from p2pnode.protocols.modest.round_state import RoundState
 from p2pnode.protocols.modest.routes import RoundRoutes
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS, first_share, next_share
@@ -50,6 +52,7 @@ class Aggregator:
         routes: RoundRoutes,
         timing: RoundTiming,
         enter_round: EnterRound,
+        may_lead: Callable[[], bool],
     ) -> None:
         self._context = context
         self._settings = settings
@@ -59,6 +62,7 @@ class Aggregator:
         self._routes = routes
         self._timing = timing
         self._enter_round = enter_round
+        self._may_lead = may_lead
         self.first_round_at = context.now + context.randomness.uniform(1, 2) * self._limits.answer_s
         self.needs_restart = False
         self.rounds_aggregated = 0
@@ -73,7 +77,7 @@ class Aggregator:
 
     def start_next_round(self, state: RoundState, turn: Turn) -> None:
         """Start the next round if it is this node's turn. Fetch the last result first if needed."""
-        if state.result is None or not state.should_lead or self._context.model.is_held:
+        if state.result is None or not state.should_lead or not self._may_lead():
             return
         result = self._cache.get(state.result)
         if result is None:
@@ -198,7 +202,8 @@ class Aggregator:
         share = next_share(state.round.share, joined, self._settings.trainers)
         state.record_result(result, inputs, share)
         # This node starts the next round only if no successor does.
-        delay_s = len(inputs) * self._timing.successor_timeout_s(state)
+        candidates = successors(result, inputs, self._context.model.satisfied)
+        delay_s = len(candidates) * self._timing.successor_timeout_s(state)
         state.schedule_lead(self._timing.next_round_at(turn.now) + delay_s)
         self._send_heartbeat(state, inputs, turn)
 

@@ -151,7 +151,7 @@ class Follower:
 
     def _schedule_succession(self, state: RoundState, result: Digest, turn: Turn) -> None:
         """Schedule this node's turn to start the next round, if it is a successor."""
-        candidates = successors(result, state.inputs)
+        candidates = successors(result, state.inputs, self._context.model.satisfied)
         me = self._context.identity.peer
         if me not in candidates:
             return

@@ -8,7 +8,8 @@ A round has these steps:
 4. The aggregator announces the result. One trainer, chosen by a hash, starts the next round from
    it.
 
-A node that has not been sampled for `REST_ROUNDS` adopts the base model without training.
+A node that has not been sampled for `REST_ROUNDS` adopts the base model without training. A
+satisfied node leads no round, and trains only in those of an unsatisfied one; see `waking`.
 
 If the aggregator's heartbeats stop, a trainer restarts the round, and models that were already
 trained still count. A partitioned swarm does this on both sides. When the sides reconnect, the
@@ -26,7 +27,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, ModelTrained, PauseModels
+from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, ModelTrained, Pause
 from p2pnode.protocols.api.links import Link, median_round_trip_s
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
@@ -51,6 +52,7 @@ from p2pnode.protocols.modest.round_state import ANSWER_S_MAX, RoundState
 from p2pnode.protocols.modest.routes import RoundRoutes
 from p2pnode.protocols.modest.settings import ModestSettings
 from p2pnode.protocols.modest.timing import RoundTiming
+from p2pnode.protocols.waking import WakeRule
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import ForwardedOffer, Message, SignedOffer
 
@@ -65,7 +67,7 @@ class ModestMode(LearningMode):
     messages: frozenset[type] = frozenset(
         {SignedRound, JoinRound, SignedHeartbeat, OfferRequest, SignedOffer, ForwardedOffer}
     )
-    events: frozenset[type] = frozenset({ModelTrained, Merged, BulkAllowed, PauseModels})
+    events: frozenset[type] = frozenset({ModelTrained, Merged, BulkAllowed, Pause})
 
     def __init__(self, settings: ModestSettings, context: ModeContext) -> None:
         self._context = context
@@ -73,7 +75,7 @@ class ModestMode(LearningMode):
         self._limits = context.limits
         self._me = context.identity.peer
         self._state: RoundState | None = None
-        self._paused = False
+        self._wake_rule = WakeRule(context)
 
         self._cache = ModelCache(context, settings.trainers, self._on_model_complete)
         self._local = RoundModel(context, self._cache)
@@ -94,6 +96,7 @@ class ModestMode(LearningMode):
             routes=self._routes,
             timing=self._timing,
             enter_round=self._enter_round,
+            may_lead=lambda: self._may_lead,
         )
 
     @property
@@ -107,8 +110,16 @@ class ModestMode(LearningMode):
         return self._context.model.is_held
 
     @property
+    def _paused(self) -> bool:
+        return self._wake_rule.is_stopped
+
+    @property
+    def _may_lead(self) -> bool:
+        return self._wake_rule.pause is None and not (self._paused or self._is_held)
+
+    @property
     def _is_inactive(self) -> bool:
-        return self._paused or (self._state is None and self._is_held)
+        return self._paused or (self._state is None and not self._may_lead)
 
     # The current round
 
@@ -126,6 +137,8 @@ class ModestMode(LearningMode):
         if previous is not None and previous.round.base != round_.base:
             needed = {model.offer.digest for model in self._local.merging} | {round_.base}
             self._cache.drop(lambda offer: offer.digest not in needed, turn)
+        if announcer is not None:
+            self._wake_rule.on_update(round_.aggregator, turn.now)
         self._join(state, turn)
         self._start_next_job(turn)
 
@@ -147,7 +160,8 @@ class ModestMode(LearningMode):
         """Join the round if this node is sampled, and fetch the base model if it is needed."""
         local = self._local
         can_fetch = not self._paused and self._context.server.bulk
-        can_train = can_fetch and not self._is_held
+        is_willing = self._wake_rule.may_train or state.is_aggregator
+        can_train = can_fetch and is_willing and not self._is_held
         last_adopted = local.origin.last if local.origin else 0
         rounds_missed = (state.round.number - last_adopted) % ROUND_MODULUS
         needs_refresh = self._is_held or rounds_missed >= REST_ROUNDS
@@ -169,7 +183,7 @@ class ModestMode(LearningMode):
         if state is None:
             if local.published is None:
                 local.publish(turn)
-        elif self._aggregator.needs_restart and not self._is_held:
+        elif self._aggregator.needs_restart and self._may_lead:
             self._aggregator.restart_from_local_model(state, turn)
         elif self._advance_training(state, turn) and state.is_aggregator:
             self._aggregator.aggregate(state, turn)
@@ -214,15 +228,18 @@ class ModestMode(LearningMode):
         match event:
             case ModelTrained():
                 self._local.on_trained(event, turn)
+                self._wake_rule.on_round(turn.now)
                 if state is not None:
                     state.on_trained(turn.now)
             case Merged():
                 self._on_merged(event, turn)
             case BulkAllowed():
                 self._cache.start_fetches(turn)
-            case PauseModels(paused):
-                self._paused = paused
-                if not paused and state is not None:  # The round may have begun during the pause.
+            case Pause():
+                was_paused = self._paused
+                self._wake_rule.on_pause(event)
+                # The round may have begun during the pause.
+                if was_paused and not self._paused and state is not None:
                     self._join(state, turn)
         self._start_next_job(turn)
 
@@ -247,7 +264,7 @@ class ModestMode(LearningMode):
             # Publish at once, so that this node never fetches initial weights that it already has.
             return self._aggregator.first_round_at if self._local.published else self._context.now
         return min(
-            math.inf if self._is_held else self._timing.takeover_at(state),
+            self._timing.takeover_at(state) if self._may_lead else math.inf,
             state.lead_at,
             state.resend_at,
             state.reroute_at,
@@ -279,7 +296,7 @@ class ModestMode(LearningMode):
             state.take_lead()
             self._aggregator.start_next_round(state, turn)
             return
-        if turn.now >= self._timing.takeover_at(state) and not self._is_held:
+        if turn.now >= self._timing.takeover_at(state) and self._may_lead:
             self._aggregator.take_over(state, turn)
         self._start_next_job(turn)
         if self._state is state and turn.now >= state.lead_at:

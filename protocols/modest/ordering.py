@@ -5,6 +5,8 @@ These functions depend only on signed announcements, so all nodes reach the same
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from p2pnode.protocols.modest.messages import BRANCHES_MAX, Branch, Contribution, Round
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS, sample_position
 from p2pnode.protocols.wire.fields import UINT_MAX
@@ -34,9 +36,11 @@ def _rank(round_: Round) -> tuple[int, int, bytes]:
     return round_.attempt, NUM_POSITIONS - position, round_.base
 
 
-def successors(result: Digest, inputs: tuple[Contribution, ...]) -> list[PeerId]:
+def successors(
+    result: Digest, inputs: tuple[Contribution, ...], satisfied: Container[PeerId] = ()
+) -> list[PeerId]:
     """Return the candidates for the next aggregator. Each acts only if the earlier ones don't."""
-    authors = (contribution.author for contribution in inputs)
+    authors = (each.author for each in inputs if each.author not in satisfied)
     return sorted(authors, key=lambda author: (sample_position(author, result), author))
 
 

@@ -38,6 +38,7 @@ class RoundTiming:
         self._settings = settings
         self._limits = context.limits
         self._me = context.identity.peer
+        self._model = context.model
         self._local = local
         self._cache = cache
         self._last_round_s = 0.0
@@ -87,6 +88,19 @@ class RoundTiming:
         """Return when this node replaces the aggregator. Trainers act before idle members."""
         if state.is_aggregator:
             return math.inf
+        return min(self._failure_takeover_at(state), self._rest_takeover_at(state))
+
+    def _rest_takeover_at(self, state: RoundState) -> float:
+        """The round of a satisfied aggregator is probably the last before all came to rest."""
+        is_fetching = self._cache.is_fetching(state.result or state.round.base)
+        is_busy = is_fetching or self._local.job is not None
+        if is_busy or state.round.aggregator not in self._model.satisfied:
+            return math.inf
+        stagger = 1 + state.position(self._me) / NUM_POSITIONS
+        wait_s = self._settings.cycle_s + stagger * self._heartbeat_timeout_s(state)
+        return state.last_progress_at + wait_s
+
+    def _failure_takeover_at(self, state: RoundState) -> float:
         if state.is_trainer:
             return self._trainer_takeover_at(state)
         if self._trained_last_round:

@@ -94,7 +94,7 @@ class LedgerMode(LearningMode):
             on_job=self._advance,
         )
         self.rounds = Rounds(
-            self.replicator, participants, settings, limits, code=code, model=context.model, now=now
+            self.replicator, participants, settings, limits, code=code, context=context
         )
         self.jobs = SumJobs(
             self.replicator, self.rounds, limits, entry_bytes=code.entry_bytes, now=now
@@ -199,7 +199,7 @@ class LedgerMode(LearningMode):
 
         replicator.advance(
             turn,
-            flush=rounds.is_paused,
+            flush=rounds.is_paused or rounds.has_finished,
             expects_entries=rounds.expects_entries,
             is_leaving=rounds.has_finished,
         )
@@ -283,7 +283,7 @@ class LedgerMode(LearningMode):
             interval_s=rounds.delivery.interval_s if rounds.delivery else 0.0,
             planned_bytes=rounds.planned_bytes,
             held_back=rounds.hold_reason,
-            paused=rounds.is_paused,
+            paused=not rounds.is_swarm_training,
             settled=self.settled,
             caught_up=self._is_caught_up,
             diverged=replicator.anti_entropy.diverged,

@@ -2,7 +2,7 @@
 
 The trainer decides when a fragment is due; see `sparse.sync_interval`. It may publish nothing while
 
-* the node is paused, unless it is only idle and the shared model has become worse;
+* the node is paused, unless it is only idle and has been woken; see `waking`;
 * `throttle` blocks it or withholds its updates, or the check of its setup is open;
 * its privacy budget is spent, or it has published its last update.
 
@@ -19,6 +19,7 @@ from dataclasses import replace
 
 from p2pnode.protocols.api.effects import TermsChanged
 from p2pnode.protocols.api.events import (
+    AcceptChange,
     BandwidthAllowed,
     Event,
     Finish,
@@ -28,8 +29,9 @@ from p2pnode.protocols.api.events import (
     RolledBack,
 )
 from p2pnode.protocols.api.jobs import PooledStatistics, StepsTaken, TakeSteps, Terms, Verdict
-from p2pnode.protocols.api.model_state import OPEN_ENDED, ModelState, SetupCheck
+from p2pnode.protocols.api.model_state import OPEN_ENDED, SetupCheck
 from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.replication.events import BatchAdded, CutOff, PeerJoined, ReplicationEvent
 from p2pnode.protocols.replication.replicator import Replicator
@@ -39,7 +41,9 @@ from p2pnode.protocols.rounds.schedule import RoundSchedule
 from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.protocols.rounds.throttle import Throttle
 from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.stride import PERSISTENT_DROPS
 from p2pnode.protocols.sparse.sync_interval import PLANNED_ROUNDS_MIN, UPDATES_MIN, open_round_steps
+from p2pnode.protocols.waking import WakeRule
 from p2pnode.protocols.wire.entries import EntryCode
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits
@@ -53,14 +57,14 @@ class Rounds:
     """The rounds of one node.
 
     Args:
-        model: Holds the pace and the statistics, which other modes write.
+        context: Its `model` holds the pace and the statistics, which other modes write.
 
     Attributes:
         count: The number of completed rounds.
         delivery: None unless the mode is `sparse`.
         pace: The model's pace at the last `follow_model`, like `statistics`.
         verdict: The trainer's latest opinion of the shared model.
-        is_paused: True while the node is paused, idle or waiting.
+        is_paused: True while the node is paused, waiting, or idle and not woken.
         is_finishing: True if rounds only publish what remains, so that they need not wait.
         has_finished: True once the last update is published.
         expects_entries: True while the trainer has terms for the next position of the log.
@@ -74,9 +78,10 @@ class Rounds:
         limits: Limits,
         *,
         code: EntryCode,
-        model: ModelState,
-        now: float,
+        context: ModeContext,
     ) -> None:
+        model = context.model
+        now = context.now
         self.participants = participants
         self.count = 0
         self.delivery: Delivery | None = None
@@ -97,7 +102,11 @@ class Rounds:
         self._entry_bytes = code.entry_bytes
         self._model = model
         self._schedule = RoundSchedule(settings, limits, participants, now)
-        self._pause_reason: PauseReason | None = None
+        self._me = context.identity.peer
+        self._wake_rule = WakeRule(context)
+        self._is_serving = False
+        self._has_new_rounds = False  # Since the swarm has last come to rest.
+        self._accepted_changes = 0
         self._guards_from = math.inf
         self._is_blocked = False
         self._is_improving = False
@@ -129,6 +138,7 @@ class Rounds:
             round_steps=0 if self.pace.plan else open_round_steps(rounds=rounds, authors=authors),
             compute_s=self._compute_s(now),
             interval_s=self.delivery.stated_interval_s if self.delivery else 0.0,
+            accepted_changes=self._accepted_changes,
         )
 
     def _follow_peers(self, now: float) -> None:
@@ -174,7 +184,13 @@ class Rounds:
             self._is_in_round = result.is_partial
         if result.codes and self.delivery is not None:
             self.delivery.on_published(result.first, len(result.codes) // self._entry_bytes, now)
-        self.count += not result.is_partial
+        if not result.is_partial:
+            self.count += 1
+            self._has_new_rounds = True
+            self._wake_rule.on_round(now)
+        drops = result.strides.consecutive_drops if result.strides else 0
+        if drops >= PERSISTENT_DROPS and self._settings.on_data_change == "accept":
+            self._accepted_changes += 1
         self.has_finished |= result.is_last
 
     # For a training loop
@@ -251,8 +267,11 @@ class Rounds:
     def on_local_event(self, event: Event) -> None:
         """Record a change that the driver reports."""
         match event:
-            case Pause(paused, reason):
-                self._pause_reason = reason if paused else None
+            case Pause():
+                self._wake_rule.on_pause(event)
+                self._is_serving = event.is_serving
+            case AcceptChange():
+                self._accepted_changes += 1
             case Finish():
                 self.is_finishing = True
             case ModelImproving(is_improving):
@@ -271,7 +290,10 @@ class Rounds:
         """Record who publishes, and whether this node is connected."""
         match event:
             case BatchAdded(batch) if self._settings.ends_update(batch):
-                self.participants.on_update(author_of(batch.log), now)
+                author = author_of(batch.log)
+                self.participants.on_update(author, now)
+                if author != self._me:
+                    self._wake_rule.on_update(author, now)
                 if self.delivery is not None:
                     self.delivery.on_batch(batch)
                 if self.is_paused:  # It states no terms, but its data cap still counts.
@@ -286,6 +308,7 @@ class Rounds:
         """True if `follow_model` has something to follow."""
         model = self._model
         has_changed = self.pace is not model.pace or self.statistics is not model.statistics
+        has_changed |= self.is_paused != self._must_pause
         return has_changed or self._setup_check is not model.setup_check
 
     def follow_model(self, now: float, *, is_training: bool) -> None:
@@ -298,22 +321,26 @@ class Rounds:
         self._follow_pause(now)
         is_resting = self.pace.has_end and not self.pace.plan and self.is_paused
         may_publish = not (self._model.is_held or self.pace.has_missed_end or is_resting)
+        may_publish &= self._settings.trains_without_entries  # Otherwise no progress is left.
         if self.is_finishing and not (may_publish or is_training):
             self.has_finished = True
 
+    @property
+    def _must_pause(self) -> bool:
+        """An idle node also trains during a probation, because only rounds can end that."""
+        is_testing = self._wake_rule.pause is PauseReason.IDLE and self.verdict is Verdict.SUSPECT
+        return not (self._wake_rule.may_train or is_testing)
+
     def _follow_pause(self, now: float) -> None:
-        """An idle node trains while the shared model is worse, because nothing else repairs it."""
-        reason = self._pause_reason
-        is_woken = reason is PauseReason.IDLE and self.verdict is not Verdict.GOOD
-        is_paused = reason is not None and not is_woken
+        is_paused = self._must_pause
         if self.is_paused and not is_paused:
             self.participants.on_resumed(now)
-        if not is_paused:
+        self.is_paused = is_paused
+        if not (is_paused or (self._is_serving and self._wake_rule.pause is not None)):
             self._guards_from = math.inf
-        elif not self.is_paused:
+        elif self._guards_from == math.inf:
             grace_s = PAUSE_GRACE_ROUNDS * self.participants.swarm_round_s(self._peers)
             self._guards_from = now + grace_s if self.count else now
-        self.is_paused = is_paused
 
     def follow_links(self, turn: Turn) -> None:
         """Follow the acknowledgments and the backlog, and report this node's needs to its peers."""
@@ -333,7 +360,7 @@ class Rounds:
     @property
     def may_keep_model(self) -> bool:
         """False if the node must follow even a worse sum, as all members of a planned run must."""
-        return self._pause_reason is not PauseReason.WAITING and not self.pace.has_end
+        return self._wake_rule.pause is not PauseReason.WAITING and not self.pace.has_end
 
     @property
     def keeps_model_after_end(self) -> bool:
@@ -341,5 +368,27 @@ class Rounds:
         return self._model.pace.is_frozen and self.verdict is not Verdict.GOOD
 
     def guards_model(self, now: float) -> bool:
-        """Return True if arriving updates are judged, because no step would repair their harm."""
+        """Return True if arriving updates are judged."""
         return self.may_keep_model and now >= self._guards_from
+
+    @property
+    def is_swarm_training(self) -> bool:
+        """True while this node trains, or waits only for the next update of a peer that does."""
+        if not self.is_paused:
+            return True
+        rule = self._wake_rule
+        peers = self.participants.peers(self._now)
+        return rule.pause is PauseReason.IDLE and any(map(rule.serves, peers))
+
+    @property
+    def has_come_to_rest(self) -> bool:
+        """True if the members have trained together to the end, but this node keeps its model."""
+        rule = self._wake_rule
+        has_helped = rule.pause is PauseReason.IDLE and rule.has_kept_up and self._has_new_rounds
+        return self.verdict is Verdict.WORSE and has_helped and not self.is_swarm_training
+
+    def take_rest(self) -> bool:
+        """Return `has_come_to_rest`, which is then False until further rounds."""
+        has_come_to_rest = self.has_come_to_rest
+        self._has_new_rounds &= not has_come_to_rest
+        return has_come_to_rest

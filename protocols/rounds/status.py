@@ -77,7 +77,8 @@ class LedgerStatus:
         interval_s: The time between two updates that the members' links and data caps require.
         planned_bytes: The least that this node sends and receives for the rest of its plan.
         held_back: Why this node is not publishing, or None.
-        paused: True if the node publishes nothing: it is paused, held by its loop, or idle.
+        paused: True if the node publishes nothing: it is paused, held by its loop, or idle
+            like its peers.
         settled: True if nothing is pending, unpublished or missing, and `state_digest` is current.
         caught_up: True once the sum holds what the first peers had when they connected.
         diverged: How often a peer reported a different sum for the same ledger.

@@ -110,7 +110,8 @@ class SumJobs:
     @property
     def needs_empty_job(self) -> bool:
         """True if the served model must change, even without new entries."""
-        return self.lacks_statistics or self._rounds.keeps_model_after_end
+        rounds = self._rounds
+        return self.lacks_statistics or rounds.keeps_model_after_end or rounds.has_come_to_rest
 
     @property
     def is_training(self) -> bool:
@@ -246,6 +247,7 @@ class SumJobs:
             forget=tuple(self._to_forget),
             guards_model=self._rounds.guards_model(now),
             statistics=statistics if statistics.values or self.lacks_statistics else None,
+            is_at_rest=self._rounds.take_rest(),
             is_final=self._rounds.keeps_model_after_end,
         )
         self._to_forget = []

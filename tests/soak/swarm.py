@@ -28,7 +28,7 @@ SETTINGS: dict[str, Any] = {
 MODE_SETTINGS: dict[str, dict[str, Any]] = {
     # Every node is offered every model, the observer too.
     "models": {"trainer": PLAIN, "local_steps": 5, "fan_out": 8},
-    "sparse": {"on_plateau": "continue"},
+    "on_plateau": "continue",
 }
 RECONNECT_S_MAX = 150.0  # Backoff delays reach a minute, and the machine may be busy.
 UNEXPECTED = re.compile(

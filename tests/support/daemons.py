@@ -78,6 +78,7 @@ class Daemon:
             "evaluate_every_s": 0.5,
             "checkpoint_every_s": 0.5,
             "cycle_s": 0.02,
+            "on_plateau": "continue",  # Tests wait for further steps.
             "mdns": False,
             "upnp": False,
             "mode": "models",

@@ -24,6 +24,7 @@ QUICK: dict[str, Any] = {
     "evaluate_every_s": 0.2,
     "checkpoint_every_s": 0.3,
     "cycle_s": 0.05,
+    "on_plateau": "continue",  # Tests wait for further steps.
     "threads": 1,
     "shard_count": 2,
     "mdns": False,

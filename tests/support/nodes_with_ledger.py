@@ -18,7 +18,6 @@ from tests.support.waiting import until
 SETTINGS: dict[str, Any] = {"checkpoint_every_s": 0.5, "shard_count": 4}
 MODE_SETTINGS: dict[str, dict[str, Any]] = {
     "scalars": {"local_steps": 10, "batch_entries": 64, "batch_wait_s": 0.3},
-    "sparse": {"on_plateau": "continue"},  # A node must not idle because its partner starts slowly.
     "models": {"local_steps": 10},
 }
 DIGESTS = ("state_digest", "ledger_digest")

@@ -4,14 +4,15 @@ The sum always follows the ledger. But a model forgets the data of members that 
 peer's checkpoint may be anything. One rule covers both: the shared model *passes* if it has not
 lost much of the progress that the best recent one had made on local data. While it does not pass:
 
-* The node serves the last model that did, and trains if it was idle.
+* The node serves the last model that did.
 * A checkpoint that has lost most of the progress is on *probation*; see `ledger.adoption`.
 
-Honest peers with other data also make a model worse here. So a loss that training does not repair
-is accepted in the end, unless it is on probation. Then the node rolls the checkpoint back. A model
-that the node has trained alone suits only local data, so it counts only for a probation.
+Honest peers with other data also make a model worse here. So a small loss is accepted once
+training has not repaired it. Only a person accepts a larger one, and a checkpoint that stays on
+probation is rolled back. A model that the node has trained alone suits only local data, so it
+counts against a checkpoint only for a probation.
 
-The updates that arrive while a node trains are not checked.
+The updates that arrive while a node trains for its own needs are not checked.
 """
 
 from __future__ import annotations
@@ -30,15 +31,16 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId
 
 # Fractions of the progress. A model that has failed the first must come within the second, or a
-# node would wake and idle in turns.
+# node would switch between two models.
 TOLERATED_REGRESSION = 0.04
 REPAIRED_REGRESSION = 0.02
+ACCEPTED_REGRESSION = 0.2  # If training does not repair it.
 SEVERE_REGRESSION = 0.5
 # So three points are tolerated however weak the model is. Honest updates move it by that much.
 ACCURACY_GAIN_MIN = 0.75
 # In rounds of local training. Not tuned.
 CHECK_ROUNDS = 4  # A check costs about as much as a few steps.
-REPAIR_ROUNDS = 40  # Without progress. Then a regression is accepted, unless it is severe.
+REPAIR_ROUNDS = 40  # Without progress. Then a small regression is accepted.
 MEMORY_ROUNDS = 200  # The best score counts for this long, so that small losses don't add up.
 
 
@@ -102,6 +104,7 @@ class ModelGuard:
         self._probation: _Probation | None = None
         self._is_worse = False
         self._rounds = 0  # Since the best score, the failure, or the last progress of a repair.
+        self._regression = 0.0  # At the last check.
         self._lowest_regression = math.inf  # Since the failure.
         self._unchecked_bytes = Counter[LogId]()
 
@@ -131,6 +134,15 @@ class ModelGuard:
             self.reset()
         else:
             self._probation.resets_guard = True
+
+    def accept_small_loss(self) -> None:
+        """Accept a shared model that is worse, unless it is far worse."""
+        self._compare_with_best()
+        self._accept_if_small()
+
+    def _accept_if_small(self) -> None:
+        if self.verdict is Verdict.WORSE and self._regression <= ACCEPTED_REGRESSION:
+            self.reset()
 
     def on_applied(self, added: Sequence[EntryRange]) -> None:
         """Check the shared model once it has another update of some author."""
@@ -177,20 +189,20 @@ class ModelGuard:
 
     def _count_round(self) -> None:
         self._rounds += 1
-        rounds_max = MEMORY_ROUNDS
-        if self._is_worse and not self._rounds % CHECK_ROUNDS:
+        if not self._is_worse:
+            if self._rounds >= MEMORY_ROUNDS and self._probation is None:
+                self.reset()
+        elif not self._rounds % CHECK_ROUNDS:
             self._compare_with_best()
-        if self._is_worse and self._lowest_regression <= SEVERE_REGRESSION:
-            rounds_max = REPAIR_ROUNDS
-        if self._rounds >= rounds_max and self._probation is None:
-            self.reset()
+            if self._rounds >= REPAIR_ROUNDS:
+                self._accept_if_small()
 
     def _compare_with_best(self) -> None:
         scores = None if self._good is None else self._scorer.score(self._shared_model())
         if scores is None:
             return
         current, untrained = scores
-        lost = regression(
+        lost = self._regression = regression(
             self._update_best(current), current, untrained, gain_min=ACCURACY_GAIN_MIN
         )
         if lost <= (REPAIRED_REGRESSION if self._is_worse else TOLERATED_REGRESSION):

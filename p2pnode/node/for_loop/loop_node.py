@@ -17,6 +17,7 @@ from p2pnode.ipc.calls import (
     CallMean,
     CheckSetup,
     CreateInvitation,
+    DeclareChange,
     FinishUpdates,
     NodeEvent,
     NodeStarted,
@@ -144,6 +145,8 @@ class LoopNode(Node):
                 return self.status()
             case _ if self.state is not NodeState.RUNNING:
                 raise not_running(self.state)
+            case DeclareChange():
+                return self.accept_change()
             case AwaitUpdates():
                 await self._await_updates()
             case ApplyArrived():

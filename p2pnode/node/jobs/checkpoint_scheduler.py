@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
-from p2pnode.config.config import Config
+from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.errors import DiskError
 from p2pnode.ipc.messages import WriteCheckpoint
 from p2pnode.node.jobs.progress import TrainingProgress
@@ -71,6 +71,12 @@ class CheckpointScheduler:
         is_due_by_steps = 0 < self._config.checkpoint_every_steps <= self.unsaved_steps
         is_allowed = self.is_enabled and now >= self._not_before
         return is_allowed and (is_due_by_steps or self._is_requested or now >= self._due_at)
+
+    def idle_timeout_s(self) -> float | None:
+        """Return how long an idle node may wait before it saves its last steps, if it has any."""
+        if not (self.is_enabled and self.unsaved_steps) or self._config.task == CUSTOM_LOOP:
+            return None
+        return max(RETRY_S_MIN, self._due_at - time.monotonic())
 
     def keep_last(self) -> None:
         """Write no more checkpoints, because the last one holds a run's final model."""

@@ -48,17 +48,22 @@ class DatedModelSaver:
         return time.monotonic() >= self._due_at and self._progress.model_size <= self._bytes_max
 
     async def follow_peers(self, peers: Collection[PeerId]) -> None:
-        """Save a model before the first round without a member.
-
-        It takes the place of the next periodic model, so churn causes no further writes.
-        """
+        """Save a model before the first round without a member."""
         missed = self._peers.difference(peers)
         self._peers = frozenset(peers)
-        if missed and time.monotonic() >= self._due_at - self._interval_s:
-            await self.save(Occasion.DEPARTURE)
+        if missed:
+            await self.save_early(Occasion.DEPARTURE)
         for peer in sorted(missed):
             if self._latest is not None:
                 remember(self.before_departure, peer, self._latest, MEMBERS_MAX)
+
+    async def save_early(self, occasion: Occasion) -> None:
+        """Save a model in place of the next periodic one, so that peers cause no further writes."""
+        due_at = max(time.monotonic(), self._due_at)
+        if time.monotonic() >= due_at - self._interval_s:
+            await self.save(occasion)
+            if self.failure is None:
+                self._due_at = due_at + self._interval_s
 
     @property
     def _interval_s(self) -> float:
@@ -82,9 +87,7 @@ class DatedModelSaver:
             self.failure = str(error)
         else:
             self.failure = None
-            now = time.monotonic()
-            begins_at = max(now, self._due_at) if occasion is Occasion.DEPARTURE else now
-            self._due_at = begins_at + self._interval_s
+            self._due_at = time.monotonic() + self._interval_s
             self._latest = None if int(path.stem) in removed else int(path.stem)
             earlier = self.before_departure.items()
             self.before_departure = {peer: each for peer, each in earlier if each not in removed}

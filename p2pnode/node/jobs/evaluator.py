@@ -15,6 +15,7 @@ from p2pnode.config.learning import CYCLE_S
 from p2pnode.ipc.errors import log_level_for
 from p2pnode.ipc.messages import EvaluateModel, Evaluation
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
+from p2pnode.node.jobs.plateau_watch import PlateauWatch
 from p2pnode.node.jobs.progress import TrainingProgress
 from p2pnode.node.plateau import PlateauDetector
 from p2pnode.node.scheduling import next_due_time
@@ -33,7 +34,7 @@ class Evaluator:
 
     Attributes:
         on_evaluated: Called after each evaluation, once `progress.metrics` is up to date.
-        is_needed: Returns True if an evaluation should follow the local steps so far.
+        plateau_watch: Gets each result, and may ask for further evaluations.
         last_duration_s: Duration of the last evaluation.
     """
 
@@ -47,7 +48,7 @@ class Evaluator:
         post_event: Callable[[Event], None],
     ) -> None:
         self.on_evaluated: Callable[[], None] = lambda: None
-        self.is_needed: Callable[[], bool] = lambda: False
+        self.plateau_watch: PlateauWatch | None = None
         self.last_duration_s = 0.0
         self._config = config
         self._trainer = trainer
@@ -72,7 +73,8 @@ class Evaluator:
     def on_local_steps(self) -> None:
         """Bring the next evaluation forward if the pace or early stopping depends on it."""
         steps = self._ledger_jobs.last_round.steps
-        if self.is_needed() or (self._plateau is not None and self._plateau.is_overdue(steps)):
+        is_needed = self.plateau_watch is not None and self.plateau_watch.needs_evaluation()
+        if is_needed or (self._plateau is not None and self._plateau.is_overdue(steps)):
             self.make_due()
 
     async def evaluate_if_due(self) -> None:
@@ -105,6 +107,8 @@ class Evaluator:
         """Make `result` the node's latest evaluation."""
         self._progress.metrics.record_evaluation(result)
         self.on_evaluated()
+        if self.plateau_watch is not None:
+            self.plateau_watch.on_evaluated(result)
         loss = None if self._progress.is_private else result.test_loss
         if self._plateau is not None and loss is not None:
             steps = self._ledger_jobs.last_round.steps

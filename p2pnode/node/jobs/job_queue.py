@@ -158,6 +158,12 @@ class JobQueue:
             return max(SAVE_S_MIN, STOP_TIMEOUT_FACTOR * self.checkpoints.last_duration_s)
         return max(SAVE_S_MIN, CHECKPOINT_SIZE_FACTOR * self.progress.model_size / DISK_BYTES_PER_S)
 
+    def shared_steps(self) -> int:
+        """Return the local steps, without those that were withheld from the shared model."""
+        if not self._uses_ledger:
+            return self._snapshot().steps
+        return self.ledger_jobs.steps - self.ledger_jobs.withheld_steps
+
     def put(self, job: CoreJob) -> None:
         """Queue a job. The core requests one at a time, which bounds the queue."""
         if isinstance(job, LedgerJob):
@@ -262,13 +268,16 @@ class JobQueue:
         return True
 
     async def _next_job(self) -> Job | _SaveRequest | _Published | None:
-        """Wait for a job. Return None if an evaluation becomes due first."""
-        if self._is_stopping or self.progress.metrics.tested or not self._uses_ledger:
+        """Wait for a job. Return None if an evaluation or a checkpoint becomes due first."""
+        if self._is_stopping:
             return await self._queue.get()
+        needs_evaluation = self._uses_ledger and not self.progress.metrics.tested
+        scheduler = self.evaluator if needs_evaluation else self.checkpoints
         with suppress(TimeoutError):
-            async with asyncio.timeout(self.evaluator.idle_timeout_s()):
+            async with asyncio.timeout(scheduler.idle_timeout_s()):
                 return await self._queue.get()
-        self.evaluator.make_due()
+        if needs_evaluation:
+            self.evaluator.make_due()
         return None
 
     async def _evaluate_and_checkpoint_if_due(self) -> None:
@@ -326,11 +335,13 @@ class JobQueue:
             await self.dated_models.save(Occasion.LOSS if job.is_lossy else Occasion.ADOPTION)
         if isinstance(job, TakeSteps) and not job.is_finishing:
             await self.dated_models.follow_peers(job.peers)
-        may_begin_keeping = self.progress.is_paused and not self._ledger.keeps_model
+        was_keeping = self._ledger.keeps_model
         await self._runner.run(job, back_off=self._back_off)
-        # A restart would lose it. A node that is not paused repairs the shared model instead.
-        if may_begin_keeping and self._ledger.keeps_model:
-            await self.dated_models.save(Occasion.LOSS)
+        if self._ledger.keeps_model and not was_keeping:  # A restart would lose that model.
+            if self.progress.is_paused:
+                await self.dated_models.save(Occasion.LOSS)
+            else:
+                await self.dated_models.save_early(Occasion.LOSS)
 
     async def _run_with_retries(self, job: Job) -> None:
         delay_s = RETRY_S_MIN

@@ -1,7 +1,7 @@
 """Pass new samples on to the training process, and decide when the node idles.
 
 A node with a `SampleBuffer` trains only while that is useful; see `bursts`. An idle node still
-receives, applies and relays its peers' updates, and the core wakes it if they harm its model.
+receives, applies and relays its peers' updates, and the core wakes it while a peer trains.
 """
 
 from __future__ import annotations
@@ -68,10 +68,13 @@ class SampleIntake:
         self._evaluated: tuple[int, int] | None = None  # The added samples and the steps then.
         self._evaluate_at = -math.inf
 
-    @property
-    def is_idle(self) -> bool:
-        """True if the node should take no steps."""
-        return self.state is not TrainerState.WORKING
+    def start_burst(self) -> None:
+        """Train until the next plateau, even without new samples."""
+        self._bursts.start()
+        self._burst_added = self.writer.added
+        self._evaluated = None
+        self._evaluate_at = -math.inf
+        self._has_work.set()
 
     def add(self, inputs: object, target: object) -> None:
         """See `Node.add_sample`. Any thread may call this."""
@@ -80,7 +83,7 @@ class SampleIntake:
             with suppress(RuntimeError):  # The node has just stopped, and the sample is stored.
                 self._loop.call_soon_threadsafe(self._has_work.set)
 
-    async def run(self, on_state_changed: Callable[[TrainerState], None]) -> None:
+    async def run(self, on_state_changed: Callable[[], None]) -> None:
         """Keep the training process and `state` up to date, until canceled."""
         await self._jobs.progress.version.wait_beyond(0)  # The ledger is restored first.
         while True:
@@ -96,7 +99,7 @@ class SampleIntake:
             if state is not self.state:
                 self.state = state
                 log.info("training: %s, with %d samples in the buffer", state, self.stored)
-                on_state_changed(state)
+                on_state_changed()
             if state is TrainerState.WORKING or self._has_new_samples:
                 self._has_work.set()
             is_resting = state is TrainerState.IDLE
@@ -119,9 +122,8 @@ class SampleIntake:
             return TrainerState.NO_SAMPLES
         is_due = self._has_new_samples and self._bursts.wants_samples(time.monotonic())
         if is_due or self.state is TrainerState.NO_SAMPLES:
-            self._bursts.start()
-            self._burst_added = added
-            self._evaluate_at = -math.inf
+            self.start_burst()
+            self._burst_added = added  # Later samples have not been read.
         # Unpublished steps, such as those before the first contact, can't improve the shared model.
         await self._evaluate_if_due(added, result.steps - self._jobs.ledger_jobs.withheld_steps)
         return TrainerState.WORKING if self._bursts.is_training else TrainerState.IDLE
@@ -137,10 +139,7 @@ class SampleIntake:
             started, interval_s=0.0, time_share=EVALUATION_TIME_SHARE_MAX, duration_s=result.seconds
         )
         if math.isfinite(result.test_loss):
-            busy_s = sum(self._jobs.progress.spent_s.values())
-            reading = Reading(
-                loss=result.test_loss, samples=result.samples, steps=steps, busy_s=busy_s
-            )
+            reading = Reading(loss=result.test_loss, samples=result.samples, steps=steps)
             self._bursts.record(reading, time.monotonic())
 
     @property

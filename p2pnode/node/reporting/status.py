@@ -28,6 +28,7 @@ from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.core.status import CoreStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
+from p2pnode.protocols.gossip.rounds import Phase
 from p2pnode.protocols.records.presence import MemberReport
 from p2pnode.protocols.records.setup_mode import SetupStatus
 from p2pnode.protocols.rounds.planned.status import ProgressStatus
@@ -105,7 +106,7 @@ def collect_status(
             status, visitors=collect_visitors(notice, core.visitors), is_rolled_back=is_rolled_back
         )
     if evaluations is not None:
-        status = _with_evaluations(status, evaluations)
+        status = replace(status, evaluation=evaluations.read())
     return replace(status, alerts=derive_alerts(status))
 
 
@@ -133,7 +134,7 @@ def _with_training(
             for peer, merges in driver.contributors.items()
         ),
         harmful=tuple(peer_text(peer) for peer in gossip.harmful),
-        trainer=_trainer(parts),
+        trainer=_trainer(parts, core),
         data_problem=metrics.trouble or None,
         privacy=_privacy(core.privacy, parts.config),
         metric=parts.ready.metric,
@@ -145,28 +146,29 @@ def _with_training(
     )
 
 
-def _with_evaluations(status: NodeStatus, evaluations: EvaluationExchange) -> NodeStatus:
-    trainer = status.trainer
-    if evaluations.is_idle and trainer.state is TrainerState.WORKING:
-        trainer = replace(trainer, state=TrainerState.IDLE)
-    is_woken = status.ledger is not None and not status.ledger.paused
-    if is_woken and trainer.state is TrainerState.IDLE:  # To repair the shared model.
-        trainer = replace(trainer, state=TrainerState.WORKING)
-    return replace(status, trainer=trainer, evaluation=evaluations.read())
-
-
-def _trainer(parts: Components) -> TrainerStatus:
+def _trainer(parts: Components, core: CoreStatus) -> TrainerStatus:
     failure = parts.jobs.failure
+    progress = core.of(ProgressStatus)
     state = TrainerState.WORKING
     if failure is not None:
         state = TrainerState.FAILING
     elif parts.config.evaluate_only:
         state = TrainerState.EVALUATING
-    elif parts.intake is not None:
-        state = parts.intake.state
+    elif progress is not None and progress.pace.is_frozen:
+        state = TrainerState.FINISHED
+    elif parts.bursts is not None:
+        is_woken = parts.bursts.state is TrainerState.IDLE and _is_training(core)
+        state = TrainerState.WORKING if is_woken else parts.bursts.state
     return TrainerStatus(
         state=state, failure=failure, restarts=parts.trainer.restarts, pid=parts.trainer.pid
     )
+
+
+def _is_training(core: CoreStatus) -> bool:
+    """A satisfied node trains while a peer needs that."""
+    if (ledger := core.of(LedgerStatus)) is not None:
+        return not ledger.paused
+    return (core.of(GossipStatus) or GossipStatus()).phase is Phase.TRAINING
 
 
 def _privacy(spent: PrivacySpent | None, config: Config) -> PrivacyStatus | None:

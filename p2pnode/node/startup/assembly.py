@@ -41,6 +41,7 @@ from p2pnode.node.control import Handler, control_server
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.jobs.job_queue import JobQueue
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
+from p2pnode.node.jobs.plateau_watch import PlateauWatch, may_be_satisfied
 from p2pnode.node.jobs.sample_intake import SampleIntake
 from p2pnode.node.join_attempts import join_reach
 from p2pnode.node.persistence.access_writer import AccessWriter
@@ -439,6 +440,8 @@ class NodeBuilder:
         if ready.buffer is not None:
             intake = SampleIntake(config.data_dir, ready, trainer=services.trainer, jobs=jobs)
             self._stack.push_async_callback(asyncio.to_thread, intake.writer.close)
+        elif may_be_satisfied(config, ready):
+            jobs.evaluator.plateau_watch = PlateauWatch(config, ready, jobs.shared_steps)
         return Components(
             **{spec.name: getattr(member, spec.name) for spec in fields(member)},
             run=run,
@@ -454,6 +457,7 @@ class NodeBuilder:
             metrics=services.metrics,
             history=history,
             intake=intake,
+            bursts=intake or jobs.evaluator.plateau_watch,
             ledger_writer=LedgerWriter(disk, disk.store.ledger) if services.ledger else None,
         )
 

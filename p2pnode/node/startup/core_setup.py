@@ -121,6 +121,7 @@ def plan_learning(
             is_loop=config.task == CUSTOM_LOOP,
             is_successor=entry.run.is_successor,
             gradient_bytes=entry.request.gradient_bytes,
+            has_ledger=not config.mode_spec.exchanges_models,
         ),
         StatisticsSettings(info.name),
     ]

@@ -278,7 +278,7 @@ class TaskSession(Session):
             spent=self._spent(),
             buffer=None if self._buffered is None else self._buffered.ready(),
             step_sizes="" if self.learner.uses_gradients else str(task.scalars),
-            may_idle=self.data.train.is_whole and task.reward is None,
+            has_fixed_data=self.data.train.is_whole,
             setup=self._read_setup(),
         )
 

@@ -2,7 +2,8 @@
 
 The ledger's mode and this one meet in the core's `ModelState`. That mode writes how far training
 is, and this one writes the `Pace`. In an open-ended run, a record is published only when a member's
-activity changes, until the swarm's creator ends the run. All then finish as in a planned run.
+activity changes or its steps have grown by half, until the swarm's creator ends the run. All then
+finish as in a planned run. Without a ledger, they agree only that the run is over.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from p2pnode.protocols.api.events import (
     GradientComputed,
     LoopAdvanced,
     MeanCalled,
+    ModelTrained,
     Proceed,
     StepsTaken,
 )
@@ -86,6 +88,10 @@ HEARTBEAT_S_MIN = 0.4
 HEARTBEAT_S_MAX = 10.0
 LIFETIME_S = 1e10  # Records never expire, but only with a lifetime do they state their age.
 RECEIPT_TOKEN = (1 << 32) - 1  # Of the ping that follows a frozen record.
+STEPS_GROWTH = 1.5  # In an open-ended run, so that a member that dies gets most of its credit.
+LATECOMER_WAIT_S = 30.0  # After the restart of a finished run, for members that missed its end.
+RECONNECT_WAIT_S = 10.0  # At the end, if a link has broken before any peer knew of that. Not tuned.
+NO_LEDGER = b"none"  # What all members state in a mode that exchanges models.
 
 PROGRESS = RecordType(
     kind=RecordKind.PROGRESS,
@@ -110,6 +116,7 @@ class ProgressSettings:
             may exceed its plan. Otherwise the core ends the training.
         is_successor: See `ProgressRecord`.
         gradient_bytes: The size of its gradients, or 0 unless its user has asked to share them.
+        has_ledger: False in a mode that exchanges models.
     """
 
     mode: ClassVar[str] = "progress"
@@ -122,6 +129,7 @@ class ProgressSettings:
     is_loop: bool = False
     is_successor: bool = False
     gradient_bytes: int = 0
+    has_ledger: bool = True
 
 
 class _Allowance:
@@ -145,6 +153,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             ActivityChanged,
             LoopAdvanced,
             StepsTaken,
+            ModelTrained,
             MeanCalled,
             DigestStated,
             GradientComputed,
@@ -159,6 +168,9 @@ class ProgressMode(RecordStore[ProgressRecord]):
         super().__init__(PROGRESS, context)
         self._settings = settings
         self._model = context.model
+        if not settings.has_ledger:
+            self._model.ledger = NO_LEDGER
+            self._model.has_finished = True  # It owes no last update.
         activity = Activity.TRAINING if settings.trains else Activity.EVALUATING
         self._own = ProgressRecord(
             author=self._me,
@@ -181,6 +193,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._final_members: tuple[MemberProgress, ...] = ()  # Once the run is over.
         self._receipts: set[PeerId] = set()  # The peers that have received its frozen record.
         self._receipts_until = math.inf
+        self._reconnects_until = -math.inf
         saved = decode_progress(context.saved.progress, context.scope, context.limits)
         for record in saved.records:
             self._restore(record)
@@ -246,13 +259,18 @@ class ProgressMode(RecordStore[ProgressRecord]):
         )
 
     def save(self, state: SavedState, now: float) -> SavedState:
-        if not self._has_end:
-            return state
         others = (slots[b""] for author, slots in self.table.items() if author != self._me)
+        witnesses = tuple(
+            each.wire.signed
+            for each in others
+            if each.record.is_frozen or not (each.record.plan or self._own.plan)
+        )
+        if not (self._has_end or witnesses):
+            return state
         saved = SavedProgress(
-            records=(self._own, *self._attendance.records),
+            records=(self._own, *self._attendance.records) if self._has_end else (),
             results=tuple(self._collective.log.past),
-            witnesses=tuple(each.wire.signed for each in others if each.record.is_frozen),
+            witnesses=witnesses,
         )
         return replace(state, progress=encode_progress(saved, self._context.scope))
 
@@ -275,6 +293,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
                 self._late_steps = min(steps, STEPS_MAX)
             case StepsTaken() if not own.is_frozen:
                 self._on_trained(event)
+            case ModelTrained(steps=steps) if not own.is_finished:
+                self._count_open_steps(own.steps + steps, is_published=steps > 0)
             case MeanCalled() | DigestStated() if own.end_reason is EndReason.MISSED:
                 self._collective.recall(own, event, self._late_steps, turn)
             case MeanCalled() | DigestStated():
@@ -293,7 +313,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
     def _on_trained(self, result: StepsTaken) -> None:
         own = self._own
         self._trained_steps = result.steps or self._trained_steps
-        if not (own.plan or self._has_end):  # Its steps are no news, so that no record follows.
+        if not (own.plan or self._has_end):
+            self._count_open_steps(result.steps, is_published=bool(result.codes))
             return
         if result.strides:
             own = replace(own, dropped_steps=result.strides.dropped_steps)
@@ -308,6 +329,13 @@ class ProgressMode(RecordStore[ProgressRecord]):
             self._has_published = True
             self._is_record_due |= own.is_stepping
             self._route_next_fragment()
+
+    def _count_open_steps(self, steps: int, *, is_published: bool) -> None:
+        self._own = replace(self._own, steps=min(STEPS_MAX, max(self._own.steps, steps)))
+        if is_published:
+            has_grown = steps >= STEPS_GROWTH * self._published.steps
+            self._is_record_due |= has_grown or not self._has_published
+            self._has_published = True
 
     def _route_next_fragment(self) -> None:
         online = [each.record for each in self._attendance.expected if not each.is_offline]
@@ -357,6 +385,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
         super().peer_lost(peer, turn)
         self._gradients.on_peer_lost(peer)
+        if (member := self._attendance.members.get(peer)) and not member.record.has_left:
+            self._reconnects_until = turn.now + RECONNECT_WAIT_S
         self._is_outdated |= self._depends_on_links
 
     @property
@@ -370,18 +400,26 @@ class ProgressMode(RecordStore[ProgressRecord]):
             self._publish_own(turn, gap=int(self._context.randomness.random() * RESTART_GAP_MAX))
         else:
             self._observe(record, turn.now)
+            self._set_satisfied(record.author, ACTIVITIES[record.activity] is not Activity.TRAINING)
         self._is_outdated = True
+
+    def _set_satisfied(self, peer: PeerId, is_satisfied: bool) -> None:
+        if is_satisfied != (peer in self._model.satisfied):
+            self._model.satisfied ^= {peer}
 
     def _observe(self, record: ProgressRecord, now: float) -> None:
         is_open_ended = any(each.trains and not each.plan for each in (record, self._own))
         if self._is_ending or not is_open_ended:
             made_at = self.table[record.author][record.slot].since
+            if is_open_ended and not record.is_finished:  # Its author has had no heartbeat yet.
+                made_at = now
             record = self._collective.without_answered_call(record)
             self._attendance.observe(record, now, made_at=made_at)
 
     def forget(self, author: PeerId) -> None:
         super().forget(author)
         self._attendance.forget(author)
+        self._set_satisfied(author, False)
         self._is_outdated = True
 
     def exclude(self, peer: PeerId, turn: Turn) -> None:
@@ -412,8 +450,10 @@ class ProgressMode(RecordStore[ProgressRecord]):
     def _update_at(self) -> float:
         if self._is_outdated or self._seen_ledger != self._ledger_state or self._has_arrivals:
             return self._context.now
-        settles_at = self._ending_since + EVALUATOR_PATIENCE_S
-        settles_at = settles_at if settles_at > self._updated_at else math.inf
+        ends = [self._ending_since + wait_s for wait_s in (EVALUATOR_PATIENCE_S, LATECOMER_WAIT_S)]
+        if self._phase is Phase.FROZEN:
+            ends.append(self._reconnects_until)
+        settles_at = min((end for end in ends if end > self._updated_at), default=math.inf)
         return min(self._record_at, self._gives_up_at, settles_at)
 
     @property
@@ -591,8 +631,20 @@ class ProgressMode(RecordStore[ProgressRecord]):
             case Condition.SOMEBODY_BACK:
                 return not self._holds(Condition.NOBODY_LEFT, now=now)
             case Condition.CONFIRMED:
-                is_delivered = not self._lacking_receipts or now >= self._receipts_until
-                return is_delivered and not self._pacing.awaited
+                is_cut_off = not self._receipts and now < self._reconnects_until
+                is_delivered = not (self._lacking_receipts or is_cut_off)
+                is_delivered |= now >= self._receipts_until
+                return is_delivered and not (self._pacing.awaited or self._awaits_latecomer(now))
+
+    def _awaits_latecomer(self, now: float) -> bool:
+        """A member that is started again after an open-ended run passes its end on."""
+        if not (self._is_ending and self._final_ledger):
+            return False
+        finished = {record.author for record in self._received_records if record.is_frozen}
+        missing = {record.author for record in self._received_records} - finished
+        if missing and now < self._ending_since + LATECOMER_WAIT_S:
+            return True
+        return not finished.issuperset(self._context.active)
 
     @property
     def _lacking_receipts(self) -> list[PeerId]:

@@ -9,7 +9,7 @@
 * A member that has finished, or does not train, waits until all have finished with one ledger.
   It then *freezes* that ledger. Its run is over once the others have frozen it too, or have given
   it up, as they do if an absent member returns just then. If most members have frozen another
-  ledger, it adopts that.
+  ledger, it adopts that. In an open-ended run, the ledger that the creator has frozen decides.
 
 `attendance` decides who is waited for. The position can pass a member only while it is away. So a
 member believes a further position only from those with which it was out of touch, and only if they
@@ -86,6 +86,7 @@ class Pacing:
         self._parameters = parameters
         self._claim = 0.0  # Infinite if the others have ended the run.
         self._expected: list[Member] = []
+        self._creators_ledger = b""  # With which it has ended an open-ended run.
 
     def update(
         self,
@@ -107,6 +108,9 @@ class Pacing:
         self.own = own
         attendance.update(own, now, position=self.position, creator=creator, linked=linked)
         self._expected = attendance.expected
+        ender = attendance.members.get(creator) if creator else None
+        if ender is not None and ender.record.ends_run and ender.record.is_frozen:
+            self._creators_ledger = ender.record.ledger
         plans = (member.record.plan for member in attendance.members.values())
         self.longest_plan = max([own.plan, *plans])
         self._follow_position(is_publishing=is_publishing)
@@ -206,6 +210,8 @@ class Pacing:
     def final_sources(self) -> list[Member]:
         """The members that can pass on the final ledger, if this member has finished without it."""
         own = self.own
+        if self._creators_ledger:
+            return [] if own.is_frozen else self._holders_of(self._creators_ledger)
         voters = self._voters
         frozen = [member for member in voters if member.record.is_frozen]
         if own.is_stepping or own.is_frozen or not frozen:
@@ -214,6 +220,17 @@ class Pacing:
         holders = [member for member in frozen if member.record.ledger == ledger]
         is_final = 2 * len(holders) > len(voters) and ledger != own.ledger
         return [each for each in holders if is_final and not (each.is_silent or each.is_released)]
+
+    def _holders_of(self, ledger: bytes) -> list[Member]:
+        """Those that are offline count only if all are, because the wait then needs a name."""
+        holders = [
+            member
+            for member in self._attendance.members.values()
+            if member.record.is_frozen
+            and member.record.ledger == ledger != self.own.ledger
+            and not member.is_released
+        ]
+        return [member for member in holders if not member.is_offline] or holders
 
     @property
     def witnesses(self) -> list[ProgressRecord]:

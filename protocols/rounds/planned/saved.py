@@ -1,4 +1,4 @@
-"""What a member of a planned run remembers across a restart, as a part of `SavedState`."""
+"""What a member remembers of its run across a restart, as a part of `SavedState`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class SavedProgress:
         records: The members' last records, including this member's.
         results: Those of this member's calls.
         witnesses: The signed records of the members that have ended the run. They prove the end to
-            those that have missed it.
+            those that have missed it. An open-ended run keeps all, because they name its authors.
     """
 
     records: Annotated[tuple[ProgressRecord, ...], Cap(_RECORDS_MAX)] = ()

@@ -109,14 +109,11 @@ class MemberSwarm(Swarm):
             task = member.task
             with member.model.host.holding(member.model.learner.shared_weights()):
                 loss, _ = evaluate_module(task, task.model, Samples(task.test_data, CPU))
-            reading = Reading(
-                loss=loss,
-                samples=VALIDATION_SAMPLES,
-                steps=member.model.local.steps,
-                busy_s=self.busy_s(number),
-            )
+            reading = Reading(loss=loss, samples=VALIDATION_SAMPLES, steps=member.model.local.steps)
             bursts.record(reading, self.now)
-        self.post(number, ev.Pause(not bursts.is_training, ev.PauseReason.IDLE))
+        activity = ev.Activity.TRAINING if bursts.is_training else ev.Activity.SATISFIED
+        self.post(number, ev.ActivityChanged(activity))
+        self.post(number, ev.Pause(not bursts.is_training, ev.PauseReason.IDLE, is_serving=True))
 
     def step_s(self, number: int) -> float:
         return self.sites[number].step_s / (DEVICE_SPEEDUP if self.run_kind is Run.DEVICES else 1)

@@ -82,7 +82,7 @@ def _normalized(weights: list[float]) -> tuple[float, ...]:
     return tuple(weight / sum(weights) for weight in weights)
 
 
-def _draw_samples(class_weights: Tensor, count: int, *, seed: int) -> Pairs:
+def draw_samples(class_weights: Tensor, count: int, *, seed: int) -> Pairs:
     centers = torch.randn(CLASSES, CLUSTERS, FEATURES, generator=torch.Generator().manual_seed(0))
     generator = torch.Generator().manual_seed(1 + seed)
     labels = torch.multinomial(class_weights, count, replacement=True, generator=generator)
@@ -96,7 +96,7 @@ def make_task(workload: Workload, number: int) -> Task:
     site = sites_of(workload)[number]
     count = VALIDATION_SAMPLES + site.samples
     seed = 10 * workload.seed + number + 1
-    inputs, labels = _draw_samples(torch.tensor(site.class_weights), count, seed=seed)
+    inputs, labels = draw_samples(torch.tensor(site.class_weights), count, seed=seed)
     return Task(
         model=nn.Sequential(nn.Linear(FEATURES, 64), nn.ReLU(), nn.Linear(64, CLASSES)),
         train_data=(inputs[VALIDATION_SAMPLES:], labels[VALIDATION_SAMPLES:]),
@@ -113,4 +113,4 @@ def held_out(workload: Workload, members: tuple[int, ...]) -> Pairs:
     """Return held-out data like that of these members together."""
     sites = [sites_of(workload)[number] for number in members]
     weights = torch.stack([site.samples * torch.tensor(site.class_weights) for site in sites])
-    return _draw_samples(weights.sum(0), TEST_SAMPLES, seed=0)
+    return draw_samples(weights.sum(0), TEST_SAMPLES, seed=0)

@@ -231,10 +231,10 @@ def test_resolves_data_directory(tmp_path: Path) -> None:
             ["0 to 3,600"],
         ),
         (
-            'sparse.on_plateau = "stop"',
+            'sparse.on_data_change = "stop"',
             ErrorCode.UNKNOWN_NAME,
-            "sparse.on_plateau",
-            ["auto, continue"],
+            "sparse.on_data_change",
+            ["ask, accept"],
         ),
         ('limits = "huge"', ErrorCode.UNKNOWN_NAME, "limits", ["laptop, edge"]),
         ("shard_index = 4\nshard_count = 4", ErrorCode.CONFLICTING_SETTINGS, "shard_index", []),

@@ -32,7 +32,7 @@ from tests.support.errors import raises
         ("device", "cpu"),
         ("threads", 1),
         ("evaluate_alone", True),
-        ("sparse.on_plateau", "continue"),
+        ("on_plateau", "continue"),
         ("task", "mnist"),
         ("data_dir", "elsewhere"),
     ],

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
-from functools import partial
 
 import numpy as np
 import pytest
@@ -152,43 +151,11 @@ def test_paused_member_serves_its_last_good_model_while_a_laptop_trains_on() -> 
     assert swarm[OTHER].score(swarm[0].task.test_data) < accuracy - 0.1
 
 
-@pytest.mark.slow
-def test_idle_members_repair_the_shared_model_and_idle_again() -> None:
-    swarm, accuracy, served = meet_laptop(ev.PauseReason.IDLE)
-    assert min(served) > accuracy - 0.05
-    swarm.post(OTHER, ev.Pause(True, ev.PauseReason.WAITING))
-    swarm.run(30)
-    for number in (0, 1):
-        assert swarm[number].status.paused
-        assert not swarm[number].status.keeps_model
-    assert swarm[OTHER].score(swarm[0].task.test_data) > accuracy - 0.03
-
-
 @pytest.mark.quality
 def test_member_that_must_follow_the_sum_keeps_no_model() -> None:
     swarm, accuracy, served = meet_laptop(ev.PauseReason.WAITING)
     assert served[-1] < accuracy - 0.1
     assert not swarm[0].status.keeps_model
-
-
-@pytest.mark.quality
-@pytest.mark.parametrize("seed", range(3))
-def test_idle_members_with_disjoint_classes_do_not_wake_each_other_forever(seed: int) -> None:
-    def make_task(number: int) -> Task:
-        optimizer = partial(torch.optim.Adam, lr=0.003)
-        return dataclasses.replace(classes(3 * number, 3 * number + 2), optimizer=optimizer)
-
-    swarm = learning_swarm(make_task, 3, seed=seed, limits=LIMITS)
-    swarm.start(0, 1, 2)
-    swarm.run_rounds(40)
-    for number in range(3):
-        swarm.post(number, ev.Pause(True, ev.PauseReason.IDLE))
-        swarm.run(10)
-    swarm.run(60)
-    rounds = [member.rounds for member in swarm.members]
-    swarm.run(60)
-    assert [member.rounds for member in swarm.members] == rounds
-    assert min(member.score() for member in swarm.members) > 0.85
 
 
 @pytest.mark.quality

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.learning.ledger import LedgerLearner
-from p2pnode.learning.scoring.guard import MEMORY_ROUNDS, TOLERATED_REGRESSION
+from p2pnode.learning.scoring.guard import MEMORY_ROUNDS, REPAIR_ROUNDS, TOLERATED_REGRESSION
 from p2pnode.learning.sparse.live_model import KEPT_ENTRIES_MAX
 from p2pnode.protocols.api.jobs import TakeSteps, Verdict
 from p2pnode.protocols.sparse.model import UNIT
@@ -175,15 +175,25 @@ def test_second_adoption_changes_neither_baseline_nor_deadline_of_a_probation() 
     assert train(model, 3) == [Verdict.SUSPECT, Verdict.SUSPECT, Verdict.BAD]
 
 
-def test_withheld_rounds_do_not_use_up_the_time_for_a_repair() -> None:
+def test_a_large_loss_is_never_accepted_without_a_person() -> None:
     model = node(low, 10)
     learner = model.learner
     good = learner.model.shared_parameters()
     learner.adopt(learner.model.counts, ruinous_sum(), guards_model=True)
     for _ in range(MEMORY_ROUNDS + 1):
-        assert learner.guard.on_round(is_withheld=True) is Verdict.WORSE
+        assert learner.guard.on_round(is_withheld=False) is Verdict.WORSE
     assert torch.equal(flatten(learner.shared_weights()), good)
-    verdicts = [learner.guard.on_round(is_withheld=False) for _ in range(MEMORY_ROUNDS)]
+
+
+def test_withheld_rounds_do_not_use_up_the_time_for_a_repair(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("p2pnode.learning.scoring.guard.ACCEPTED_REGRESSION", float("inf"))
+    learner = node(low, 10).learner
+    learner.adopt(learner.model.counts, ruinous_sum(), guards_model=True)
+    for _ in range(REPAIR_ROUNDS + 1):
+        assert learner.guard.on_round(is_withheld=True) is Verdict.WORSE
+    verdicts = [learner.guard.on_round(is_withheld=False) for _ in range(REPAIR_ROUNDS)]
     assert verdicts[-2:] == [Verdict.WORSE, Verdict.GOOD]
 
 

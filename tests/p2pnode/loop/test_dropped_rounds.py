@@ -15,11 +15,10 @@ from p2pnode.ipc.messages import WriteCheckpoint
 from p2pnode.protocols.api.jobs import Apply, Strides
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import Portion
-from p2pnode.protocols.sparse.stride import FIRST_ROUNDS, STRIDE_FACTOR
+from p2pnode.protocols.sparse.stride import FIRST_ROUNDS, PERSISTENT_DROPS, STRIDE_FACTOR
 from p2pnode.protocols.sparse.sync_interval import FRAGMENTS_MAX, ROUND_STEPS
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
-from p2pnode.status.alert_rules import PERSISTENT_DROPS
 from tests.p2pnode.loop import test_fragments as large
 from tests.support import hosts
 from tests.support.sparse_loop import Loop, TableLoop, treat_models_as_large

@@ -139,7 +139,7 @@ async def test_idle_node_follows_its_peer_and_a_late_node_catches_up(make: Make,
         await until_state(a, TrainerState.IDLE)
         assert a.status().steps > 0
         assert accuracy(await b.weights(newer_than=version)) > 0.9
-        assert b.status().steps < steps + a.status().steps
+        assert b.status().steps > steps
         assert not alerts(a) | alerts(b)
 
 

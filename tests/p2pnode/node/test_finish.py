@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Callable
 
@@ -11,6 +12,7 @@ from safetensors.torch import load_file
 
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import ask
+from p2pnode.status.progress import MODELS_DIFFER
 from tests.support.commands import command
 from tests.support.daemons import Daemon
 from tests.support.daemons import start_daemon as start_daemon
@@ -25,7 +27,10 @@ Start = Callable[..., Daemon]
 
 @pytest.fixture
 def daemon(start_daemon: Callable[..., Daemon]) -> Callable[..., Daemon]:
-    return lambda name, **more: start_daemon(name, ForkedDaemon, name=name, mode="sparse", **more)
+    def start(name: str, *, mode: str = "sparse", **more: object) -> Daemon:
+        return start_daemon(name, ForkedDaemon, name=name, mode=mode, **more)
+
+    return start
 
 
 def one_exported_model(*daemons: Daemon) -> dict[str, torch.Tensor]:
@@ -53,6 +58,49 @@ def test_the_creator_ends_an_open_ended_run_for_all_even_if_one_is_paused(daemon
     assert command("finish", "--data-dir", ann.directory).returncode == 0
     final = one_exported_model(ann, *guests)
     torch.testing.assert_close(one_exported_model(daemon("ann")), final, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("mode", ["sparse", "scalars", "models", "modest"])
+def test_a_member_that_was_offline_gets_the_end_from_any_other(daemon: Start, mode: str) -> None:
+    ann = daemon("ann", mode=mode)
+    guest = {"mode": mode, "join": [ann.wait_ready()], "shard_index": 1}
+    bob, cat = daemon("bob", **guest), daemon("cat", **guest)
+    for each in (bob, cat):
+        each.wait_ready()
+        each.until(lambda status: status["steps"] > 100 and status["merges"] > 2)
+    bob.end(signal.SIGKILL)
+
+    finish = command("finish", "--data-dir", ann.directory)
+    assert finish.returncode == 0
+    has_ledger = mode in ("sparse", "scalars")
+    assert (MODELS_DIFFER in finish.stderr) is not has_ledger
+    for each in (ann, cat):
+        assert each.process.wait(COME_S) == 0, each.log.read_text()
+        assert re.search(r"trained by ann .*bob \([1-9].*cat .*bob missed", each.log.read_text())
+
+    bob = daemon("bob", **guest)
+    bob.wait_ready()
+    steps = bob.status()["steps"]
+    bob.until(lambda status: status["steps"] > steps + 50)  # It has not heard of the end.
+    cat = daemon("cat", **guest | {"join": [bob.address]})
+    if has_ledger:
+        one_exported_model(bob, ann)
+    for each in (bob, cat):
+        assert each.process.wait(COME_S) == 0, each.log.read_text()
+
+
+def test_a_creator_that_is_cut_off_finishes_only_by_force(daemon: Start) -> None:
+    ann = daemon("ann")
+    bob = daemon("bob", join=[ann.wait_ready()], shard_index=1)
+    ann.until(lambda status: status["contributors"])
+    bob.end(signal.SIGKILL)
+    ann.until(lambda status: not status["peers"])
+    with raises(ErrorCode.NOT_CONNECTED):
+        ask(ann.directory, {"do": "finish"})
+    ann.until(lambda status: any(member["is_absent"] for member in status["members"]))
+    finish = command("finish", "--force", "--data-dir", ann.directory)
+    assert finish.returncode == 0
+    assert "bob" in finish.stderr
 
 
 def test_a_planned_daemon_is_waited_for_after_a_kill(daemon: Start) -> None:

@@ -18,7 +18,8 @@ from p2pnode.cli.node.status_view import doctor_lines
 from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
 from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.rounds.status import HoldReason
-from p2pnode.status.alert_rules import PERSISTENT_DROPS, derive_alerts
+from p2pnode.protocols.sparse.stride import PERSISTENT_DROPS
+from p2pnode.status.alert_rules import derive_alerts
 from p2pnode.status.alerts import AlertCode, AlertLog, AlertTracker
 from p2pnode.status.node import MemberStatus, NodeStatus
 from p2pnode.status.reach import ACROSS_NETWORKS

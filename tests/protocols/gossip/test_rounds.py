@@ -130,7 +130,7 @@ def test_identical_models_of_two_authors_are_merged_once() -> None:
 
 def test_paused_node_neither_trains_nor_fetches_until_resumed() -> None:
     bench = bench_with(1, 2)
-    bench.do(ev.PauseModels(True))
+    bench.do(ev.Pause(True))
     bench.train("a")  # Training was in progress.
     assert offers(bench, 1, bench.all) or offers(bench, 2, bench.all), (
         "the trained model is still offered"
@@ -139,7 +139,7 @@ def test_paused_node_neither_trains_nor_fetches_until_resumed() -> None:
     assert not Bench.of(fx.TrainModel, bench.wait(5.0))
     bench.say(1, offer_of(1, 1))
     assert not wants(bench, 1)
-    effects = bench.do(ev.PauseModels(False))
+    effects = bench.do(ev.Pause(False))
     assert Bench.of(fx.TrainModel, effects)
     assert wants(bench, 1)
     assert not bench.gossip.paused
@@ -258,7 +258,7 @@ def test_paused_node_answers_a_pull_request_at_once() -> None:
     bench = bench_with(1, 2, 3, 4)
     bench.round("a")
     quiet = next(n for n in (1, 2, 3, 4) if not offers(bench, n, bench.all))
-    bench.do(ev.PauseModels(True))
+    bench.do(ev.Pause(True))
     bench.say(quiet, offer_of(quiet, 1, pull=True))
     assert [o.digest for o in offers(bench, quiet)] == [digest_of("a")]
 

@@ -289,7 +289,7 @@ def test_restarted_aggregator_resumes_rounds() -> None:
     swarm.run(10)
     lead = aggregator(swarm)
     before = status(swarm, lead).round
-    swarm.post(1 - lead, ev.PauseModels(True))
+    swarm.post(1 - lead, ev.Pause(True))
     swarm.stop(lead)
     swarm.run(1)
     swarm.start(lead, sequence=1000)
@@ -300,13 +300,13 @@ def test_restarted_aggregator_resumes_rounds() -> None:
 def test_resumed_node_trains_and_leads_if_alone() -> None:
     swarm = make_swarm(2)
     swarm.run(10)
-    swarm.post(0, ev.PauseModels(True))
+    swarm.post(0, ev.Pause(True))
     swarm.run(10)
     swarm.stop(1)
     swarm.run(1)
     before = status(swarm, 0)
     assert before.activity == "resting"
-    swarm.post(0, ev.PauseModels(False))
+    swarm.post(0, ev.Pause(False))
     swarm.run(8)
     after = status(swarm, 0)
     assert after.round > before.round
@@ -318,7 +318,7 @@ def test_reports_idle_when_paused_during_training() -> None:
     swarm = make_swarm(1)
     while status(swarm, 0).activity != "training":
         swarm.run(0.05)
-    swarm.post(0, ev.PauseModels(True))
+    swarm.post(0, ev.Pause(True))
     swarm.run(0.001)
     assert status(swarm, 0).activity == "resting"
     found = swarm[0].core.status(swarm.now).of(GossipStatus)

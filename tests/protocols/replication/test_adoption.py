@@ -165,8 +165,8 @@ def test_only_an_idle_node_wakes_for_a_probation(reason: ev.PauseReason) -> None
     swarm[LOSER].trainer.probation = Verdict.GOOD
     swarm.run(10)
     status = swarm[LOSER].status
-    assert status.paused
-    assert bool(status.on_probation) == (reason is not ev.PauseReason.IDLE)
+    is_idle = reason is ev.PauseReason.IDLE  # It then goes on training, because its peers do.
+    assert bool(status.on_probation) == status.paused == (not is_idle)
 
 
 def creator_after_a_split() -> Swarm:

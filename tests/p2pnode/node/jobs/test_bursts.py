@@ -23,9 +23,7 @@ def busy_seconds(
         if schedule.wants_samples(now):
             schedule.start()
         steps = STEPS_PER_S * len(busy)
-        reading = Reading(
-            loss=loss_at(now, steps), samples=samples_at(now), steps=steps, busy_s=len(busy)
-        )
+        reading = Reading(loss=loss_at(now, steps), samples=samples_at(now), steps=steps)
         schedule.record(reading, now)
         if schedule.is_training:
             busy.append(now)
@@ -69,6 +67,28 @@ def test_rests_after_a_burst_that_only_returns_to_the_last_loss() -> None:
         assert schedule.is_training or schedule.wants_samples(start)
         schedule.start()
         for now, loss in zip((start, start + 500, start + 1000), losses, strict=True):
-            schedule.record(Reading(loss=loss, samples=SAMPLES, steps=now, busy_s=now), now)
+            schedule.record(Reading(loss=loss, samples=SAMPLES, steps=now), now)
     assert not schedule.is_training
     assert not schedule.wants_samples(4000)
+
+
+def rested_schedule(*, pause_s: float = 0.0) -> BurstSchedule:
+    """Its burst has taken ten seconds, besides the pause."""
+    schedule = BurstSchedule()
+    schedule.start()
+    schedule.record(Reading(loss=0.1, samples=SAMPLES, steps=0), 0)
+    schedule.record(Reading(loss=0.1, samples=SAMPLES, steps=1000), 10 + pause_s)
+    assert not schedule.is_training
+    return schedule
+
+
+def test_a_pause_during_a_burst_does_not_lengthen_the_rest_by_days() -> None:
+    night_s = 16 * 3600
+    assert rested_schedule(pause_s=night_s).wants_samples(night_s + 2 * 3600)
+
+
+@pytest.mark.parametrize(("loss", "is_news"), [(0.19, False), (3.0, True)])
+def test_a_far_higher_loss_is_news_even_after_steps_for_a_peer(loss: float, is_news: bool) -> None:
+    schedule = rested_schedule()
+    schedule.record(Reading(loss=loss, samples=SAMPLES, steps=1030), 11)
+    assert schedule.wants_samples(11) is is_news

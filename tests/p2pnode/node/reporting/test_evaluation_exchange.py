@@ -1,4 +1,4 @@
-"""Daemons pool their evaluations, and idle on a plateau while they are alone."""
+"""Daemons pool their evaluations."""
 
 from __future__ import annotations
 
@@ -93,17 +93,6 @@ async def test_evaluator_pools_the_metrics_of_all_members(make: Make) -> None:
     assert any(
         line.split()[:2] == ["pooled", "240"] for line in evaluation_lines(status.evaluation)
     )
-
-
-@pytest.mark.long
-async def test_by_default_idles_only_until_the_first_partner_joins(make: Make) -> None:
-    async with make("first", make_site, mode="sparse", on_plateau="auto") as first:
-        await until(lambda: first.status().trainer.state is TrainerState.IDLE)
-        steps = first.status().steps
-        async with make("second", make_site, shard_index=1, mode="sparse") as second:
-            await second.join(first.addresses[0])
-            await until(lambda: first.status().steps > steps + 100)
-            assert first.status().trainer.state is TrainerState.WORKING
 
 
 def test_evaluator_must_share_its_status() -> None:

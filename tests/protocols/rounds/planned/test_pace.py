@@ -382,3 +382,23 @@ def test_a_slow_member_is_waited_for_and_named_until_it_is_banned() -> None:
     assert run_to_end(swarm, 0, 1) < banned_at + RUN_S + SLACK_S
     assert swarm[0].view[2].counted_steps == swarm[1].view[2].counted_steps > 0
     assert count_sums(swarm, 0, 1) == 1
+
+
+def test_a_member_does_not_leave_before_a_broken_link_has_carried_its_end() -> None:
+    swarm = planned_swarm([Loop(), Loop(step_s=1 / 7)], patience_s=math.inf)
+
+    def run_until_phase(phase: Phase, loops: list[Loop]) -> None:
+        while not all(loop.pace.phase is phase for loop in loops):
+            swarm.world.step()
+
+    first, last = swarm.members
+    while Phase.FROZEN not in (first.pace.phase, last.pace.phase):
+        swarm.world.step()
+    if last.pace.phase is Phase.FROZEN:
+        first, last = last, first
+    run_until_phase(Phase.FROZEN, [last])
+    swarm.partition([0], [1])  # Its frozen record is lost.
+    swarm.world.after(2, swarm.heal)
+    run_until_phase(Phase.OVER, [last])
+    swarm.stop(last.number)
+    run_to_end(swarm, first.number, seconds=20)
