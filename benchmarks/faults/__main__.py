@@ -2,6 +2,8 @@
 
     python -m benchmarks faults devices [--seeds 1 2 3]       about seven minutes per seed
     python -m benchmarks faults daemons [--minutes 120]
+    python -m benchmarks faults streams --minutes 30
+    python -m benchmarks faults writes --minutes 60
 
 Each prints one line of JSON per run. The exit status is 1 if a target is missed.
 """
@@ -16,7 +18,7 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.faults import daemons, devices
+from benchmarks.faults import daemons, devices, streams, writes
 
 
 def main() -> int:
@@ -26,9 +28,9 @@ def main() -> int:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("members", choices=["devices", "daemons"])
+    parser.add_argument("members", choices=["devices", "daemons", "streams", "writes"])
     parser.add_argument("--seeds", type=int, nargs="+", default=[1])
-    parser.add_argument("--minutes", type=float, default=120.0, help="only for daemons")
+    parser.add_argument("--minutes", type=float, default=120.0, help="not for devices")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     has_missed = False
@@ -36,6 +38,10 @@ def main() -> int:
         with tempfile.TemporaryDirectory() as name:
             if arguments.members == "daemons":
                 figures = daemons.measure(Path(name), seed, seconds=60 * arguments.minutes)
+            elif arguments.members == "streams":
+                figures = streams.measure(Path(name), seed, seconds=60 * arguments.minutes)
+            elif arguments.members == "writes":
+                figures = writes.measure(Path(name), seconds=60 * arguments.minutes)
             else:
                 figures = devices.measure(Path(name), seed)
         print(json.dumps({"seed": seed, **figures}), flush=True)

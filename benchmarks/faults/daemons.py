@@ -47,19 +47,31 @@ def make_task(shard: Shard, number: int) -> Task:
 class Daemon:
     """One member, which keeps its directory and its port over restarts."""
 
-    def __init__(self, directory: Path, number: int, invitation: str | None) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        number: int,
+        invitation: str | None,
+        *,
+        task: str = f"{__name__}:make_task",
+        options: tuple[str, ...] = (),
+    ) -> None:
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
         self.directory = directory / str(number)
         self._command = [
             *(sys.executable, "-m", "p2pnode", "run", "--data-dir", str(self.directory)),
-            *("--task", f"{__name__}:make_task(number={number})"),
+            *("--task", f"{task}(number={number})", *options),
             *("--listen", f"/ip4/127.0.0.1/tcp/{port}"),
             *("--set", "mdns=false", "--set", "upnp=false", "--set", "threads=1"),
             *(("--join", invitation) if invitation else ()),
         ]
         self._log = directory / f"{number}.log"
         self.start()
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
 
     def start(self) -> None:
         with self._log.open("a") as log:
