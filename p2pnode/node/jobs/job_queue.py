@@ -36,7 +36,7 @@ from p2pnode.node.scheduling import RETRY_S_MAX, RETRY_S_MIN
 from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.protocols.api.effects import Merge, SaveSum, TakeSteps, TrainModel
 from p2pnode.protocols.api.events import Event, SaveRequested
-from p2pnode.protocols.api.jobs import Adopt, LedgerJob, StepsTaken, Terms
+from p2pnode.protocols.api.jobs import Adopt, Apply, LedgerJob, StepsTaken, Terms
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import PeerId
@@ -335,9 +335,10 @@ class JobQueue:
             await self.dated_models.save(Occasion.LOSS if job.is_lossy else Occasion.ADOPTION)
         if isinstance(job, TakeSteps) and not job.is_finishing:
             await self.dated_models.follow_peers(job.peers)
-        was_keeping = self._ledger.keeps_model
+        is_guarded = isinstance(job, Adopt | Apply) and job.guards_model
+        may_begin_keeping = is_guarded and not self._ledger.keeps_model
         await self._runner.run(job, back_off=self._back_off)
-        if self._ledger.keeps_model and not was_keeping:  # A restart would lose that model.
+        if may_begin_keeping and self._ledger.keeps_model:  # A restart would lose that model.
             if self.progress.is_paused:
                 await self.dated_models.save(Occasion.LOSS)
             else:
