@@ -119,7 +119,8 @@ def _read_stdin(stdin: BinaryIO) -> tuple[str, ...]:
             break
     if not text:
         raise ConfigError(
-            "--join - found nothing on stdin; pipe the invitation into the command",
+            "--join - found nothing on stdin",
+            "pipe the invitation into the command",
             code=ErrorCode.UNREADABLE_FILE,
             subject="--join",
         )

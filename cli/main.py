@@ -29,6 +29,8 @@ from p2pnode.errors import (
     P2PNodeError,
     TransportError,
     redact,
+    split_hints,
+    with_hints,
 )
 from p2pnode.signals import WARNING_SIGNALS, ignore
 
@@ -69,10 +71,10 @@ def main() -> NoReturn:
         if os.environ.get("P2PNODE_DEBUG") == "1":
             traceback.print_exception(error)
         status, message = explain(error)
-        message = redact(message)
+        line, hints = split_hints(redact(message))
         if isinstance(error, P2PNodeError):
-            message += f" [{error.code}]"
-        print(f"p2pnode: {message}", file=sys.stderr)
+            line += f" [{error.code}]"
+        print(with_hints(f"p2pnode: {line}", *hints), file=sys.stderr)
     else:
         status = ExitStatus.OK
     _end_threads(status)
@@ -134,18 +136,19 @@ def explain(error: BaseException) -> tuple[ExitStatus, str]:
         case NotRunning():
             return ExitStatus.NOT_RUNNING, str(error)
         case TimeoutError():
-            message = str(error) or "the daemon did not answer in time; try again"
+            message = str(error) or with_hints("the daemon did not answer in time", "try again")
             return ExitStatus.TIMED_OUT, message
         case KeyboardInterrupt():
             return ExitStatus.INTERRUPTED, "stopped"
         case P2PNodeError():
             return ExitStatus.FAILED, str(error)
         case FileNotFoundError() if "No usable temporary directory" in str(error):
-            return ExitStatus.BAD_INPUT, f"{error.strerror}; set TMPDIR to a writable directory"
+            return ExitStatus.BAD_INPUT, with_hints(
+                error.strerror, "set TMPDIR to a writable directory"
+            )
         case OSError():
-            return ExitStatus.FAILED, f"{error}; set P2PNODE_DEBUG=1 for the traceback"
-    return (
-        ExitStatus.FAILED,
-        f"unexpected {type(error).__name__}: {error}; please report this, with the traceback from "
-        "P2PNODE_DEBUG=1",
+            return ExitStatus.FAILED, with_hints(error, "set P2PNODE_DEBUG=1 for the traceback")
+    return ExitStatus.FAILED, with_hints(
+        f"unexpected {type(error).__name__}: {error}",
+        "report this, with the traceback from P2PNODE_DEBUG=1",
     )

@@ -104,7 +104,8 @@ def check_writable(path: Path) -> None:
             path.resolve().unlink()  # For a symlink, this is the target that was just created.
     except OSError as error:
         raise ConfigError(
-            f"{path} can't be written ({error.strerror}); choose another name",
+            f"{path} can't be written ({error.strerror})",
+            "choose another name",
             code=ErrorCode.UNWRITABLE_FILE,
             subject=str(path),
         ) from None

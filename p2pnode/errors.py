@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable
 from enum import StrEnum
 
+HINT_SEPARATOR = "\n  hint: "
 NO_WINDOWS = "it runs on Linux and macOS; on Windows, install it in WSL 2 (`wsl --install`)"
 
 # Mail and chat programs change an invitation's case and insert separators. These patterns allow
@@ -48,7 +49,13 @@ def did_you_mean(name: str, names: Iterable[str]) -> str:
 
 def with_hints(line: str, *hints: str) -> str:
     """Return a message: what has happened, and then a line for each thing to do about it."""
-    return "\n  hint: ".join([line, *hints])
+    return HINT_SEPARATOR.join([line, *hints])
+
+
+def split_hints(message: str) -> tuple[str, tuple[str, ...]]:
+    """Return the arguments from which `with_hints` has made `message`."""
+    line, *hints = message.split(HINT_SEPARATOR)
+    return line, tuple(hints)
 
 
 def first_line(error: Exception) -> str:
@@ -149,11 +156,14 @@ class P2PNodeError(Exception):
     """Base class of the errors that p2pnode reports to its user.
 
     Args:
-        message: What went wrong and what to do about it.
+        message: What went wrong.
+        *hints: The things to do about it, the likeliest first.
         code: The cause.
         subject: The setting, flag, field or file that the error is about, if there is one.
 
     Attributes:
+        headline: What went wrong, without the hints.
+        hints: The things to do about it. The error's text has a line for each.
         code: An `ErrorCode`. Programs should check this instead of the message.
         subject: The name of what the error is about, or None.
 
@@ -168,8 +178,14 @@ class P2PNodeError(Exception):
         ```
     """
 
-    def __init__(self, message: str, *, code: ErrorCode, subject: str | None = None) -> None:
-        super().__init__(redact(message))
+    def __init__(
+        self, message: str, *hints: str, code: ErrorCode, subject: str | None = None
+    ) -> None:
+        # `message` may end with the hints of another error.
+        line, inner_hints = split_hints(message)
+        self.headline = redact(line)
+        self.hints = tuple(map(redact, (*inner_hints, *hints)))
+        super().__init__(with_hints(self.headline, *self.hints))
         self.code = code
         self.subject = None if subject is None else redact(subject)
 
@@ -190,24 +206,28 @@ class ConfigError(P2PNodeError):
 class TransportError(P2PNodeError):
     """The network transport could not be started."""
 
-    def __init__(self, message: str) -> None:
-        super().__init__(message, code=ErrorCode.TRANSPORT_FAILED)
+    def __init__(self, message: str, *hints: str) -> None:
+        super().__init__(message, *hints, code=ErrorCode.TRANSPORT_FAILED)
 
 
 class DiskError(P2PNodeError):
     """The disk is full, read-only or broken. Nothing has changed, and the caller may retry."""
 
     def __init__(
-        self, message: str, *, code: ErrorCode = ErrorCode.DISK_FAILURE, subject: str | None = None
+        self,
+        message: str,
+        *hints: str,
+        code: ErrorCode = ErrorCode.DISK_FAILURE,
+        subject: str | None = None,
     ) -> None:
-        super().__init__(message, code=code, subject=subject)
+        super().__init__(message, *hints, code=code, subject=subject)
 
 
 class NotRunning(P2PNodeError):
     """No daemon answers in a data directory, a swarm is closed, or a node is not running."""
 
-    def __init__(self, message: str) -> None:
-        super().__init__(message, code=ErrorCode.NOT_RUNNING)
+    def __init__(self, message: str, *hints: str) -> None:
+        super().__init__(message, *hints, code=ErrorCode.NOT_RUNNING)
 
 
 class ControlError(P2PNodeError):
@@ -221,13 +241,15 @@ class NodeStartedByImport(BaseException):
     """
 
 
-def invalid_value(subject: str, problem: str) -> ConfigError:
+def invalid_value(subject: str, problem: str, *hints: str) -> ConfigError:
     """Return the error for an argument that the user has passed."""
     return ConfigError(
-        f"invalid {subject}: {problem}", code=ErrorCode.INVALID_VALUE, subject=subject
+        f"invalid {subject}: {problem}", *hints, code=ErrorCode.INVALID_VALUE, subject=subject
     )
 
 
-def invalid_sample(name: str, problem: str) -> ConfigError:
+def invalid_sample(name: str, problem: str, *hints: str) -> ConfigError:
     """Return the error for the argument `name` of `add_sample` or `predict`."""
-    return ConfigError(f"invalid {name}: {problem}", code=ErrorCode.INVALID_SAMPLE, subject=name)
+    return ConfigError(
+        f"invalid {name}: {problem}", *hints, code=ErrorCode.INVALID_SAMPLE, subject=name
+    )

@@ -7,11 +7,14 @@ import sys
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import cast
 
+from p2pnode.errors import with_hints
+
 log = logging.getLogger(__name__)
 
 
-def notify(message: str) -> None:
-    """Log `message`, and show it on stderr exactly once, however logging is configured."""
+def notify(line: str, *hints: str) -> None:
+    """Log a message, and show it on stderr exactly once, however logging is configured."""
+    message = with_hints(line, *hints)
     log.info("p2pnode: %s", message)  # Not under tqdm's lock, which a log handler may take.
     if not _logs_to_stderr():
         _write(f"p2pnode: {message}")

@@ -12,7 +12,8 @@ def check_packages(*packages: str, extra: str) -> None:
     missing = [package for package in packages if find_spec(package) is None]
     if missing:
         raise ConfigError(
-            f"this needs {', '.join(missing)}; run: pip install 'p2pnode[{extra}]'",
+            f"this needs {', '.join(missing)}",
+            f"run: pip install 'p2pnode[{extra}]'",
             code=ErrorCode.MISSING_PACKAGE,
             subject=missing[0],
         )

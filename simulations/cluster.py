@@ -54,8 +54,8 @@ def ray_connection(address: str) -> Iterator[int]:
     except (ConnectionError, ValueError, RuntimeError) as error:
         text = first_line(error)
         raise ConfigError(
-            f"cannot connect to a Ray cluster at {address} ({text}); start one with: ray start "
-            "--head.",
+            f"cannot connect to a Ray cluster at {address} ({text})",
+            "start one with: ray start --head",
             code=ErrorCode.CLUSTER_FAILED,
             subject="--ray",
         ) from None
@@ -139,8 +139,8 @@ class RayProcess:
             raise _unwrap(error) from None
         except ray.exceptions.RayError as error:
             raise P2PNodeError(
-                f"a Ray worker died, and its nodes' models are lost ({type(error).__name__}); run "
-                "the simulation again, with more memory or machines.",
+                f"a Ray worker died, and its nodes' models are lost ({type(error).__name__})",
+                "run the simulation again, with more memory or machines",
                 code=ErrorCode.CLUSTER_FAILED,
             ) from None
 
@@ -153,6 +153,7 @@ def _unwrap(error: Any) -> P2PNodeError:
     reason = error.cause if isinstance(error.cause, P2PNodeError) else error
     last = (str(reason).strip().splitlines() or [""])[-1]
     return P2PNodeError(
-        f"a run failed on the cluster: {last}; install this version of p2pnode on its machines.",
+        f"a run failed on the cluster: {last}",
+        "install this version of p2pnode on its machines",
         code=ErrorCode.CLUSTER_FAILED,
     )

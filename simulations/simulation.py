@@ -307,7 +307,8 @@ def run(
     assert pool is None or can_distribute(scenario), "the caller checks this"
     if watch is not None and (scenario.is_fast or scenario.baseline):
         raise ConfigError(
-            "the dashboard needs a simulated network; set fidelity=faithful.",
+            "the dashboard needs a simulated network",
+            "set fidelity=faithful",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="fidelity",
         )

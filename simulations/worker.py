@@ -86,8 +86,9 @@ def _serve(pipe: Connection) -> None:
 
 def _not_transferable(error: Exception) -> ConfigError:
     return ConfigError(
-        f"a worker process cannot load your code ({first_line(error)}); define it at the top level "
-        "of a file, or set workers=1.",
+        f"a worker process cannot load your code ({first_line(error)})",
+        "define it at the top level of a file",
+        "set workers=1",
         code=ErrorCode.INVALID_TASK,
         subject="workers",
     )

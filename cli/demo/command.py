@@ -25,7 +25,7 @@ from p2pnode.cli.options import AsJson, Dashboard
 from p2pnode.cli.render import Document, ExitStatus, Screen
 from p2pnode.config.config import Config
 from p2pnode.cpus import usable_cpus
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.network.access.key_file import create_swarm_ahead
 
 POLL_S = 0.5
@@ -164,7 +164,9 @@ async def _learn_with_dashboard(
     ) as page:
         screen.message(f"watch them at {page.url}")
         seconds = await _learn(plan, screen, team, started)
-        screen.message("the nodes and the dashboard keep running; press Ctrl-C to stop them")
+        screen.message(
+            with_hints("the nodes and the dashboard keep running", "press Ctrl-C to stop them")
+        )
         with contextlib.suppress(asyncio.CancelledError):  # Ctrl-C cancels this task.
             await asyncio.Event().wait()
         return seconds
@@ -240,8 +242,8 @@ def _directory(keep: Path | None) -> contextlib.AbstractContextManager[str | Pat
         tempfile.TemporaryFile(dir=keep).close()
     except OSError as error:
         raise ConfigError(
-            f"can't write to {keep or tempfile.gettempdir()} ({error.strerror}); choose another "
-            "--keep",
+            f"can't write to {keep or tempfile.gettempdir()} ({error.strerror})",
+            "choose another --keep",
             code=ErrorCode.UNWRITABLE_FILE,
             subject="--keep",
         ) from None

@@ -95,7 +95,8 @@ def _watch(screen: Screen, directory: Path, *, swarm: bool, verbose: bool) -> No
     """Redraw the status, or the swarm, until Ctrl-C. Raises ConfigError without a terminal."""
     if not screen.animated:
         raise ConfigError(
-            "--watch needs a terminal; leave it out",
+            "--watch needs a terminal",
+            "leave it out",
             code=ErrorCode.INVALID_VALUE,
             subject="--watch",
         )
@@ -253,7 +254,8 @@ def resolve_peer(text: str, directory: Path) -> str:
     named = [str(member["peer_id"]) for member in _roster(directory) if member["name"] == text]
     if len(named) > 1:
         raise ConfigError(
-            f"{len(named)} members are called '{text}'; give the id of one: {', '.join(named)}",
+            f"{len(named)} members are called '{text}'",
+            f"give the id of one: {', '.join(named)}",
             code=ErrorCode.UNKNOWN_PEER,
             subject=text,
         )
@@ -366,7 +368,10 @@ def stop(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = 
     while lock_holder(directory) == holder if is_remote else _is_running(answer["pid"]):
         if time.monotonic() > deadline:
             raise TimeoutError(
-                f"the daemon in {directory} has not stopped within {within_s:.0f} s; see its log"
+                with_hints(
+                    f"the daemon in {directory} has not stopped within {within_s:.0f} s",
+                    "see its log",
+                )
             )
         time.sleep(0.02)
     # Imports numpy, which other commands don't need.

@@ -162,7 +162,8 @@ def load_token(directory: Path) -> str:
         write_atomically(path, token.encode() + b"\n")
     except OSError as error:
         raise ConfigError(
-            f"{path} can't be written ({error.strerror}); free some space there",
+            f"{path} can't be written ({error.strerror})",
+            "free some space there",
             code=ErrorCode.UNWRITABLE_FILE,
             subject=str(path),
         ) from None

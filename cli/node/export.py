@@ -16,7 +16,7 @@ import typer
 
 from p2pnode.cli.options import AsJson, ConfigFile, DataDir, node_directory
 from p2pnode.cli.render import UNKNOWN, Document, Screen, duration, size
-from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning, with_hints
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.notices import printable
 from p2pnode.storage.directory import (
@@ -77,7 +77,8 @@ def export(
         raise typer.BadParameter("give either OUT.safetensors or --list")
     if lists and dated is not None:
         raise ConfigError(
-            "--dated and --list exclude each other; give only one",
+            "--dated and --list exclude each other",
+            "give only one",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="--dated",
         )
@@ -205,8 +206,9 @@ def _dated_model(run: Run, number: int) -> Path:
     paths = {model.number: model.path for model in list_models(run.directory)}
     if number not in paths:
         raise ConfigError(
-            f"the run '{printable(run.label)}' has no dated model {number}; see `p2pnode export "
-            "--list`, or choose another run with --run",
+            f"the run '{printable(run.label)}' has no dated model {number}",
+            "see `p2pnode export --list`",
+            "choose another run with --run",
             code=ErrorCode.UNKNOWN_NAME,
             subject=str(number),
         )
@@ -224,7 +226,8 @@ def _export_dated(source: Path, path: Path) -> Document:
 
 def _unwritable(path: Path, error: OSError) -> ConfigError:
     return ConfigError(
-        f"can't write {path} ({error.strerror}); give another path",
+        f"can't write {path} ({error.strerror})",
+        "give another path",
         code=ErrorCode.UNWRITABLE_FILE,
         subject=str(path),
     )
@@ -253,10 +256,10 @@ def _select_run(directory: Path, name: str | None) -> tuple[Run, bool]:
             subject="--run",
         )
     if status is not None:
-        message = "the node has not entered a run yet; try again in a moment"
+        message = with_hints("the node has not entered a run yet", "try again in a moment")
         raise ControlError(message, code=ErrorCode.NODE_NOT_READY)
     raise NotRunning(
-        f"no node runs in {directory} and none has saved a model there; {suggest_start(directory)}"
+        f"no node runs in {directory} and none has saved a model there", *suggest_start(directory)
     )
 
 
@@ -280,7 +283,9 @@ def _output_path(out: Path, *, is_adapter: bool) -> Path:
     check_suffix(path)
     if path.exists() and not _is_replaceable(path):
         raise ConfigError(
-            f"{path} already exists and is not an earlier export; remove it, or give another path",
+            f"{path} already exists and is not an earlier export",
+            "remove it",
+            "give another path",
             code=ErrorCode.ALREADY_EXISTS,
             subject=str(path),
         )
@@ -313,12 +318,12 @@ def _export_checkpoint(directory: Path, path: Path) -> Document:
         return {"path": str(path), "bytes": checkpoints.export(directory, path)}
     except FileNotFoundError:
         raise NotRunning(
-            f"no model was saved in {directory}; resume that run, or choose another with --run"
+            f"no model was saved in {directory}", "resume that run", "choose another with --run"
         ) from None
     except ValueError as error:
         raise ConfigError(
-            f"the model in {directory} can't be read ({error}); if you resume that run, it uses "
-            "the previous checkpoint",
+            f"the model in {directory} can't be read ({error})",
+            "if you resume that run, it uses the previous checkpoint",
             code=ErrorCode.DAMAGED_FILE,
         ) from None
     except OSError as error:

@@ -26,7 +26,7 @@ from p2pnode.config.loading import ENV_PREFIX, data_directory
 from p2pnode.config.multiaddr import network_ips
 from p2pnode.config.rates import RATE_MIN
 from p2pnode.config.units import format_size, parse_rate, parse_size
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.node.reporting.log_handler import log_to_stderr
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.signals import ignore
@@ -116,7 +116,8 @@ def relay(
     """
     if listen and port is not None:
         raise ConfigError(
-            "--listen includes the port; leave out --port",
+            "--listen includes the port",
+            "leave out --port",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="--port",
         )
@@ -149,7 +150,8 @@ def _parse_limit(text: str | None, flag: str) -> int | None:
     value = parse_rate(text, flag) if flag.endswith("-rate") else parse_size(text, flag)
     if not RATE_MIN <= value <= LIMIT_MAX:
         raise ConfigError(
-            f"{flag} is {text}; give {format_size(RATE_MIN)} to {format_size(LIMIT_MAX)}",
+            f"{flag} is {text}",
+            f"give {format_size(RATE_MIN)} to {format_size(LIMIT_MAX)}",
             code=ErrorCode.INVALID_VALUE,
             subject=flag,
         )
@@ -241,9 +243,11 @@ def _print_address(
         log.info("relaying; firewalls must allow inbound TCP port %s", _port_of(via))
     else:
         log.warning(
-            "this relay has no public address, so only nodes in its own network can reach it; on "
-            "a cloud machine, in a container or behind a forwarded port, pass the public IP "
-            "address or name with --announce"
+            with_hints(
+                "this relay has no public address, so only nodes in its own network can reach it",
+                "on a cloud machine, in a container or behind a forwarded port, pass the public "
+                "IP address or name with --announce",
+            )
         )
     log.info("for a script that calls p2pnode.join: export P2PNODE_VIA=%s", via)
     document = {

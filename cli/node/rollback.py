@@ -30,8 +30,9 @@ def order_rollback(data_dir: Path, model: Path) -> Run:
     keyring = key_file.load(data_dir)
     if keyring is None or not keyring.created:
         raise ConfigError(
-            "only the creator of an invitation-only swarm can roll it back; send it an exported "
-            f"model, or load the model in your task and have all members {NEW_RUN_HINT}",
+            "only the creator of an invitation-only swarm can roll it back",
+            "send it an exported model",
+            f"load the model in your task and have all members {NEW_RUN_HINT}",
             code=ErrorCode.CREATOR_ONLY,
             subject="rollback",
         )
@@ -46,7 +47,8 @@ def order_rollback(data_dir: Path, model: Path) -> Run:
     except (OSError, ValueError) as error:
         shutil.rmtree(new.directory)
         raise ConfigError(
-            f"can't roll back to {model}: {error}; give a model from `p2pnode export`",
+            f"can't roll back to {model}: {error}",
+            "give a model from `p2pnode export`",
             code=ErrorCode.INVALID_VALUE,
             subject=str(model),
         ) from None

@@ -103,13 +103,16 @@ def init(as_json: AsJson = False, **flags: Any) -> None:
             file.write(render_config_file(config))
     except FileExistsError:
         raise ConfigError(
-            f"{path} already exists; edit it, or remove it and run init again",
+            f"{path} already exists",
+            "edit it",
+            "remove it and run init again",
             code=ErrorCode.ALREADY_EXISTS,
             subject=str(path),
         ) from None
     except OSError as error:
         raise ConfigError(
-            f"{path} can't be written ({error.strerror}); choose another --data-dir",
+            f"{path} can't be written ({error.strerror})",
+            "choose another --data-dir",
             code=ErrorCode.UNWRITABLE_FILE,
             subject=str(path),
         ) from None

@@ -143,7 +143,8 @@ def doctor_lines(status: NodeStatus) -> list[str]:
 
 def _aligned(rows: Sequence[Row]) -> list[str]:
     width = max(LABEL_WIDTH_MIN, *(len(label) for label, _ in rows))
-    return [f"{label.ljust(width)}  {text}" for label, text in rows]
+    indent = "\n" + " " * width  # Hints have two spaces of their own.
+    return [f"{label.ljust(width)}  " + text.replace("\n", indent) for label, text in rows]
 
 
 def _format_training(status: NodeStatus) -> str:

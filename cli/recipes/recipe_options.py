@@ -66,7 +66,8 @@ def refuse_creator_flags(flags: Mapping[str, object]) -> None:
     """Raise `ConfigError` if an invited member has given one of the creator's flags."""
     if given := [f"--{name}" for name, value in flags.items() if value]:
         raise ConfigError(
-            f"only the swarm's creator can choose {given[0]}; omit it",
+            f"only the swarm's creator can choose {given[0]}",
+            "omit it",
             code=ErrorCode.UNUSED_SETTING,
             subject=given[0],
         )

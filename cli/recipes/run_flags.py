@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 
 if TYPE_CHECKING:
     from p2pnode.cli.render import Screen
@@ -51,8 +51,9 @@ class RunFlags:
         continues |= settings.serve
         if last is not None and last.keeps_name and not continues:
             raise ConfigError(
-                f"the run '{last.name}' is finished, and its model stays; to train that model "
-                "further, pass --continue, and for a new model, another name with --run",
+                f"the run '{last.name}' is finished, and its model stays",
+                "to train that model further, pass --continue, and for a new model, another name "
+                "with --run",
                 code=ErrorCode.RUN_FINISHED,
                 subject="--run",
             )
@@ -68,8 +69,10 @@ class RunFlags:
         if self.last is not None and self.resumed is None:
             action = "waits for the creator to start" if is_invited else "starts"
             screen.message(
-                f"your last run is finished, so this {action} a new run; to train the last model "
-                "further, pass --continue"
+                with_hints(
+                    f"your last run is finished, so this {action} a new run",
+                    "to train the last model further, pass --continue",
+                )
             )
 
     def partner_command(self, invitation: str, data: str) -> str:

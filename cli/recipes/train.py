@@ -110,14 +110,16 @@ def train(
         settings = load({**config, "data_dir": directory})
         if settings.private is not None:
             raise ConfigError(
-                "`p2pnode train` publishes exact statistics, so it can't keep a privacy budget; "
-                "remove the setting, or write a task for `p2pnode run`",
+                "`p2pnode train` publishes exact statistics, so it can't keep a privacy budget",
+                "remove the setting",
+                "write a task for `p2pnode run`",
                 code=ErrorCode.UNUSED_SETTING,
                 subject="private",
             )
         if not os.path.exists(path) or path.is_dir():
             raise ConfigError(
-                f"cannot find a file at {path}; name a CSV or Parquet file",
+                f"cannot find a file at {path}",
+                "name a CSV or Parquet file",
                 code=ErrorCode.UNREADABLE_FILE,
                 subject=str(path),
             )

@@ -21,7 +21,7 @@ from p2pnode.cli.recipes.run_flags import RunFlags
 from p2pnode.cli.recipes.train_view import describe_comparison, describe_scores
 from p2pnode.cli.render import Document, Screen
 from p2pnode.config.invitation import date, decode
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.ipc.statistics import COUNT_MIN
 from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.swarm import Swarm, join
@@ -146,8 +146,9 @@ def _check_choices(options: TrainOptions) -> Mapping[str, Any] | None:
     for name, value in options.choices.items():
         if value and value != stored.get(name):
             raise ConfigError(
-                f"the run in {options.out} was started with another --{name}; omit the flag to "
-                "resume it, or name a new run with --run",
+                f"the run in {options.out} was started with another --{name}",
+                "omit the flag to resume it",
+                "name a new run with --run",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject=f"--{name}",
             )
@@ -190,8 +191,10 @@ class _Lobby:
             self._screen.message("press Enter when all members have joined")
         elif self._members is None:
             self._screen.message(
-                "starting now, so your data alone decides the classes and the scaling; pass "
-                "--members N to wait for the others"
+                with_hints(
+                    "starting now, so your data alone decides the classes and the scaling",
+                    "pass --members N to wait for the others",
+                )
             )
         elif self._members > 1:
             reason = "" if self._options.members else ", as last time; --members changes that"
@@ -239,7 +242,10 @@ class _Member:
         out = self._options.out
         if rounds := swarm.steps // round_steps:
             self._screen.message(
-                f"resuming from round {rounds:,} in {out}; to start over, name a new run with --run"
+                with_hints(
+                    f"resuming from round {rounds:,} in {out}",
+                    "to start over, name a new run with --run",
+                )
             )
         try:
             with self._screen.newline_on_interrupt():
@@ -356,8 +362,10 @@ class _Member:
         out = self._options.out
         if not has_partners and _count_earlier_members(out) > 1:
             self._screen.message(
-                f"warning: only one member trained to the end, so {out} keeps its joint model; "
-                "train again while the others are online"
+                with_hints(
+                    f"warning: only one member trained to the end, so {out} keeps its joint model",
+                    "train again while the others are online",
+                )
             )
             self._train_alone()
             alone = out / ALONE_DIRECTORY if self._ending else None

@@ -162,7 +162,8 @@ def _check_single_run(flag: str, others: Mapping[str, object]) -> None:
     """Reject the `others` flags that are set, because `flag` needs a single local run."""
     if conflicts := [name for name, value in others.items() if value]:
         raise ConfigError(
-            f"{flag} only shows a single run on this machine; remove {' and '.join(conflicts)}.",
+            f"{flag} only shows a single run on this machine",
+            f"remove {' and '.join(conflicts)}",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject=conflicts[0],
         )

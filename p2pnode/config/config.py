@@ -88,7 +88,8 @@ def default_data_dir(environ: Mapping[str, str] = os.environ) -> Path:
         return Path(environ.get("HOME") or "~").expanduser() / ".local/share/p2pnode"
     except RuntimeError:
         raise ConfigError(
-            "there is no home directory to keep the node's data in; set P2PNODE_DATA_DIR",
+            "there is no home directory to keep the node's data in",
+            "set P2PNODE_DATA_DIR",
             code=ErrorCode.UNUSABLE_DATA_DIR,
             subject="data_dir",
         ) from None
@@ -410,7 +411,8 @@ class Config(LearningSettings):
         if self.task == CUSTOM_LOOP and self.open:
             raise ConfigError(
                 "a training loop can't use an open swarm, which has no creator to supply the "
-                "initial weights; turn `open` off, and pass the creator's invitation to the others",
+                "initial weights",
+                "turn `open` off, and pass the creator's invitation to the others",
                 code=ErrorCode.UNSUITABLE_MODE,
                 subject="open",
             )
@@ -418,25 +420,28 @@ class Config(LearningSettings):
         if not self._compatible_modes(DEFAULT_MODE):
             keys = ", ".join(map(config_key, self._mode_specific_fields))
             raise ConfigError(
-                f"no mode uses all of {keys}; leave some out", code=ErrorCode.CONFLICTING_SETTINGS
+                f"no mode uses all of {keys}", "leave some out", code=ErrorCode.CONFLICTING_SETTINGS
             )
         if self.public_network and self.open:
             raise ConfigError(
                 "public_network cannot be combined with open, because anyone on the internet who "
-                "guesses the swarm's name could join; turn `open` off and use invitations",
+                "guesses the swarm's name could join",
+                "turn `open` off and use invitations",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="public_network",
             )
         if self.evaluate_only and self.task != CUSTOM_LOOP and not self.share_status:
             raise ConfigError(
-                "evaluate_only does not work with share_status = false; leave one of them out",
+                "evaluate_only does not work with share_status = false",
+                "leave one of them out",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="evaluate_only",
             )
         if self.shard_index >= self.shard_count:
             raise ConfigError(
                 f"shard_index is {self.shard_index}, but with shard_count {self.shard_count} the "
-                f"last shard is {self.shard_count - 1}; count shards from 0",
+                f"last shard is {self.shard_count - 1}",
+                "count shards from 0",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="shard_index",
             )
@@ -493,8 +498,9 @@ class Config(LearningSettings):
         """Raise `ConfigError` if this is the node of a training loop, which can't use `mode`."""
         if self.task == CUSTOM_LOOP and mode != LOOP_MODE:
             raise ConfigError(
-                f"a training loop needs a swarm in mode {LOOP_MODE}, not {mode}; create one "
-                f"without the mode setting, or use mode {mode} for a task with `p2pnode run`",
+                f"a training loop needs a swarm in mode {LOOP_MODE}, not {mode}",
+                "create one without the mode setting",
+                f"use mode {mode} for a task with `p2pnode run`",
                 code=ErrorCode.UNSUITABLE_MODE,
                 subject="mode",
             )
@@ -504,8 +510,8 @@ class Config(LearningSettings):
         for name, modes in self._mode_specific_fields.items():
             if mode not in modes:
                 raise ConfigError(
-                    f"swarm '{swarm}' uses mode {mode}, in which {config_key(name)} has no "
-                    "effect; remove the setting",
+                    f"swarm '{swarm}' uses mode {mode}, in which {config_key(name)} has no effect",
+                    "remove the setting",
                     code=ErrorCode.UNUSED_SETTING,
                     subject=config_key(name),
                 )
@@ -573,9 +579,9 @@ SETTINGS = {spec.name: spec for spec in _FIELDS[_INHERITED:] + _FIELDS[:_INHERIT
 
 def unused_setting(name: str, condition: str, *, alternative: str = "") -> ConfigError:
     """Return the error for a field that has no effect under `condition`, such as "in mode x"."""
-    remedy = f"leave it out, or {alternative}" if alternative else "leave it out"
-    problem = f"has no effect {condition}; {remedy}"
-    return _invalid(config_key(name), problem, ErrorCode.UNUSED_SETTING)
+    hints = filter(None, ("leave it out", alternative))
+    problem = f"has no effect {condition}"
+    return _invalid(config_key(name), problem, *hints, code=ErrorCode.UNUSED_SETTING)
 
 
 def _coerce(key: str, kind: Any, value: Any) -> Any:
@@ -604,13 +610,15 @@ def _read_addresses(key: str, texts: Iterable[str]) -> tuple[str, ...]:
     return tuple(address for text in texts for address in split_addresses(text) or (text,))
 
 
-def _invalid(key: str, problem: str, code: ErrorCode = ErrorCode.INVALID_VALUE) -> ConfigError:
-    return ConfigError(f"{key} {problem}", code=code, subject=key)
+def _invalid(
+    key: str, problem: str, *hints: str, code: ErrorCode = ErrorCode.INVALID_VALUE
+) -> ConfigError:
+    return ConfigError(f"{key} {problem}", *hints, code=code, subject=key)
 
 
 def _check_value(key: str, value: Any, rules: Mapping[str, Any]) -> None:
     if not value and not rules["empty"]:
-        raise _invalid(key, "is empty; give it a value or leave the key out")
+        raise _invalid(key, "is empty", "give it a value or leave the key out")
     if isinstance(value, tuple):
         if len(value) > LIST_ITEMS_MAX:
             raise _invalid(key, f"has {len(value)} items; at most {LIST_ITEMS_MAX} are allowed")
@@ -623,7 +631,7 @@ def _check_value(key: str, value: Any, rules: Mapping[str, Any]) -> None:
         choices = ", ".join(rules["choices"])
         if key in CODE_KEYS:
             choices += ", or name your own as file.py:Name"
-        raise _invalid(key, f"is {value!r}; choose from {choices}", ErrorCode.UNKNOWN_NAME)
+        raise _invalid(key, f"is {value!r}", f"choose from {choices}", code=ErrorCode.UNKNOWN_NAME)
     low = rules["low"]
     high = rules["high"]
     if low is not None and not low <= value <= high:  # Also rejects NaN.
@@ -644,7 +652,9 @@ def _check_address(key: str, address: str) -> None:
         return
     if not address:
         raise ConfigError(
-            f"{key} contains an empty value; remove it, or check your script for an unset variable",
+            f"{key} contains an empty value",
+            "remove it",
+            "check your script for an unset variable",
             code=ErrorCode.INVALID_ADDRESS,
             subject=key,
         )
@@ -662,7 +672,8 @@ def check_join(address: str, key: str = "join") -> None:
     """Raise `ConfigError` unless `address` is a multiaddr that ends in a valid peer id."""
     if invitation.PREFIX in address:  # A damaged invitation after a slash.
         raise ConfigError(
-            f"{key} has a damaged invitation; paste it again, starting at {invitation.PREFIX}",
+            f"{key} has a damaged invitation",
+            f"paste it again, starting at {invitation.PREFIX}",
             code=ErrorCode.INVALID_INVITATION,
             subject=key,
         )
@@ -670,15 +681,16 @@ def check_join(address: str, key: str = "join") -> None:
     if not address.startswith("/") or not address.isascii():
         raise ConfigError(
             f"invalid {key} value: expected an invitation ({invitation.PREFIX}…) or a multiaddr "
-            "such as /ip4/192.0.2.7/tcp/4001/p2p/12D3…; paste the complete value",
+            "such as /ip4/192.0.2.7/tcp/4001/p2p/12D3…",
+            "paste the complete value",
             code=ErrorCode.INVALID_INVITATION,
             subject=key,
         )
     _, separator, text = address.rpartition("/p2p/")
     if not separator:
         raise ConfigError(
-            f"{key} address '{address}' names no peer; paste the whole line that the other node "
-            "printed",
+            f"{key} address '{address}' names no peer",
+            "paste the whole line that the other node printed",
             code=ErrorCode.INVALID_ADDRESS,
             subject=key,
         )
@@ -686,7 +698,8 @@ def check_join(address: str, key: str = "join") -> None:
         peer_from_text(text)
     except ValueError as error:
         raise ConfigError(
-            f"{key} address '{address}' is damaged ({error}); paste the whole line again",
+            f"{key} address '{address}' is damaged ({error})",
+            "paste the whole line again",
             code=ErrorCode.INVALID_ADDRESS,
             subject=key,
         ) from None

@@ -36,8 +36,8 @@ class Hours:
         end = int(match[3]) * 60 + int(match[4])
         if start >= DAY_MINUTES or end > DAY_MINUTES or start == end % DAY_MINUTES:
             raise ConfigError(
-                f"invalid active value '{text}': expected two different times of day; leave it "
-                "empty for the whole day",
+                f"invalid active value '{text}': expected two different times of day",
+                "leave it empty for the whole day",
                 code=ErrorCode.INVALID_VALUE,
                 subject="active",
             )

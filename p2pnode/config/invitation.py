@@ -40,7 +40,7 @@ import base58
 
 from p2pnode.config.addresses import names_peer, split_addresses, split_list
 from p2pnode.config.swarm_mode import MODE_BYTES, MODELS_MODE, decode_mode, encode_mode
-from p2pnode.errors import INVITATION_START, ConfigError, ErrorCode
+from p2pnode.errors import INVITATION_START, ConfigError, ErrorCode, with_hints
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, PeerId, peer_text
 from p2pnode.protocols.wire.members import SKEW_S_MAX, SWARM_ID_BYTES, Invite, invitation_key
 from p2pnode.protocols.wire.messages import CIRCUIT, Contact
@@ -72,7 +72,7 @@ _IS_PASSED_ON = 4
 _HEAD = struct.Struct(f">BB{MODE_BYTES}sI{SWARM_ID_BYTES}s")
 # Seed, secret, uses, epoch, signature.
 _SECRET_PART = struct.Struct(f">{SEED_BYTES}s{SECRET_BYTES}sHH{SIGNATURE_BYTES}s")
-_NEWER = "the invitation was made by a newer p2pnode; install that version"
+_NEWER = with_hints("the invitation was made by a newer p2pnode", "install that version")
 # Escaped line breaks, percent and quoted-printable codes, and terminal colors.
 _ESCAPES = re.compile(r"\\[nrt]|[%=][0-9A-F]{2}|\x1b\[[\d;]*[A-Za-z]")
 
@@ -233,7 +233,8 @@ def read_join(text: str) -> tuple[str, ...]:
     name = os.path.expanduser(text[1:])  # A shell doesn't expand ~ after @.
     if PREFIX in name:  # A damaged invitation, which must not be quoted.
         raise ConfigError(
-            f"join has a damaged invitation after the @; paste it again, starting at {PREFIX}",
+            "join has a damaged invitation after the @",
+            f"paste it again, starting at {PREFIX}",
             code=ErrorCode.INVALID_INVITATION,
             subject="join",
         )
@@ -255,8 +256,8 @@ def read_join(text: str) -> tuple[str, ...]:
         )
     if not (content := plain_text(data)):
         raise ConfigError(
-            f"join can't use '{name}', which is empty; write the invitation there (`p2pnode "
-            "invite`)",
+            f"join can't use '{name}', which is empty",
+            "write the invitation there (`p2pnode invite`)",
             code=ErrorCode.UNREADABLE_FILE,
             subject="join",
         )
@@ -313,8 +314,8 @@ def decode(text: str) -> Invitation:
         )
     if body is None and PREFIX[-1] in versions:
         raise ConfigError(
-            "the invitation is damaged: its end is missing, or a character is wrong; paste it "
-            f"again, from {PREFIX} to its last character",
+            "the invitation is damaged: its end is missing, or a character is wrong",
+            f"paste it again, from {PREFIX} to its last character",
             code=ErrorCode.INVALID_INVITATION,
         )
     if body is None or body[0] != VERSION:
@@ -323,7 +324,8 @@ def decode(text: str) -> Invitation:
         return _parse_body(body)
     except (IndexError, ValueError):  # Only a forged invitation gets here.
         raise ConfigError(
-            "the invitation is malformed; ask for a new one (`p2pnode invite`)",
+            "the invitation is malformed",
+            "ask for a new one (`p2pnode invite`)",
             code=ErrorCode.INVALID_INVITATION,
         ) from None
 
@@ -397,7 +399,8 @@ def check_time(invitation: Invitation, now: float) -> None:
     if now > invitation.expires + SKEW_S_MAX:
         raise ConfigError(
             f"the invitation expired on {date(invitation.expires)}, and this machine's clock "
-            f"shows {date(now)}; ask the swarm's creator for a new one (`p2pnode invite`), or "
+            f"shows {date(now)}",
+            "ask the swarm's creator for a new one (`p2pnode invite`)",
             "correct the clock",
             code=ErrorCode.EXPIRED_INVITATION,
         )

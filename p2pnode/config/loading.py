@@ -62,8 +62,8 @@ def load(
         from_file = _from_file(path) if named_file or path.is_file() else {}
     except OSError as error:  # Permission denied, or the name is too long.
         raise ConfigError(
-            f"data directory {directory} can't be used ({error.strerror}); choose another data "
-            "directory",
+            f"data directory {directory} can't be used ({error.strerror})",
+            "choose another data directory",
             code=ErrorCode.UNUSABLE_DATA_DIR,
             subject="data_dir",
         ) from None
@@ -72,7 +72,8 @@ def load(
         and Path(from_file.get("data_dir", directory)).resolve() != directory.resolve()
     ):
         raise ConfigError(
-            f"{path}: data_dir differs from the directory of this file; remove the key",
+            f"{path}: data_dir differs from the directory of this file",
+            "remove the key",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="data_dir",
         )
@@ -135,7 +136,7 @@ def _field_name(key: str, source: str) -> str:
     matches = difflib.get_close_matches(key, FIELDS, n=1, cutoff=0.5)
     hint = f"did you mean '{matches[0]}'?" if matches else f"the keys are {', '.join(FIELDS)}"
     raise ConfigError(
-        f"{source}: unknown key '{key}'; {hint}", code=ErrorCode.UNKNOWN_NAME, subject=key
+        f"{source}: unknown key '{key}'", hint, code=ErrorCode.UNKNOWN_NAME, subject=key
     )
 
 
@@ -150,7 +151,8 @@ def _from_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
         return given
     if "private" in given:
         raise ConfigError(
-            f"both private and private.{min(entries)} are set; put all entries into private",
+            f"both private and private.{min(entries)} are set",
+            "put all entries into private",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="private",
         )
@@ -188,7 +190,8 @@ def _read_toml(path: Path) -> tuple[str, dict[str, Any]]:
     try:
         if path.stat().st_size > FILE_BYTES_MAX:
             raise ConfigError(
-                f"{path} is too large for a config file; name another file",
+                f"{path} is too large for a config file",
+                "name another file",
                 code=ErrorCode.UNREADABLE_FILE,
                 subject=str(path),
             )
@@ -196,20 +199,22 @@ def _read_toml(path: Path) -> tuple[str, dict[str, Any]]:
         return text, tomllib.loads(text)
     except OSError as error:
         raise ConfigError(
-            f"config file {path} can't be read ({error.strerror}); name another file",
+            f"config file {path} can't be read ({error.strerror})",
+            "name another file",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None
     except UnicodeDecodeError:
         raise ConfigError(
-            f"{path} isn't UTF-8 text; save it again with that encoding",
+            f"{path} isn't UTF-8 text",
+            "save it again with that encoding",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(
-            f"{path} is not TOML: {error}; put strings in 'quotes', and multiline strings in "
-            "'''three'''",
+            f"{path} is not TOML: {error}",
+            "put strings in 'quotes', and multiline strings in '''three'''",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None
@@ -269,7 +274,8 @@ def assignments(sets: Sequence[str] | None) -> dict[str, Any]:
         key, equals, value = text.partition("=")
         if not equals:
             raise ConfigError(
-                f"--set {text} has no value; write --set {text}=VALUE",
+                f"--set {text} has no value",
+                f"write --set {text}=VALUE",
                 code=ErrorCode.INVALID_VALUE,
                 subject=key,
             )

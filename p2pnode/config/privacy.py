@@ -66,7 +66,8 @@ class Private:
             if isinstance(value, bool) or not isinstance(value, kind) or not low <= value <= high:
                 noun = "whole number" if kind is int else "number"
                 raise ConfigError(
-                    f"private.{name} is {value!r}; give a {noun} from {low:g} to {high:g}",
+                    f"private.{name} is {value!r}",
+                    f"give a {noun} from {low:g} to {high:g}",
                     code=ErrorCode.INVALID_VALUE,
                     subject=f"private.{name}",
                 )
@@ -91,7 +92,8 @@ def parse_private(value: object) -> Private | None:
         )
     if not isinstance(value, dict) or "epsilon" not in value:
         raise ConfigError(
-            f"private is {value!r}; give a table with an epsilon, such as {EXAMPLE}",
+            f"private is {value!r}",
+            f"give a table with an epsilon, such as {EXAMPLE}",
             code=ErrorCode.INVALID_VALUE,
             subject="private",
         )

@@ -22,12 +22,12 @@ PUBLIC_NETWORK_REVEALS = (
     "or data."
 )
 
-HOLE_PUNCH_REMEDY = (
-    "enable UPnP or forward a TCP port on either router (the inviter's, while joining), or "
-    "use your own `p2pnode relay`"
+HOLE_PUNCH_HINTS = (
+    "enable UPnP or forward a TCP port on either router (the inviter's, while joining)",
+    "use your own `p2pnode relay`",
 )
-BLOCKED_REMEDY = "allow DNS and outgoing TCP connections, mostly to port 4001"
-OPT_IN_REMEDY = (
+BLOCKED_HINT = "allow DNS and outgoing TCP connections, mostly to port 4001"
+OPT_IN_HINT = (
     "set P2PNODE_PUBLIC_NETWORK=true if third-party servers may learn this node's IP addresses and "
     "peer id, and who is in its swarm"
 )

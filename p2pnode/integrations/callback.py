@@ -21,14 +21,15 @@ from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.swarm import Swarm, join
 from p2pnode.notices import notify
 
-OWN_DECISIONS = (
+OWN_DECISIONS = with_hints(
     "warning: in an open-ended run, the trainer decides by this member's own metrics, which can "
-    "cost much accuracy; give the trainer a number of steps or epochs"
+    "cost much accuracy",
+    "give the trainer a number of steps or epochs",
 )
-PRIVATE_DECISIONS = (
+PRIVATE_DECISIONS = with_hints(
     "warning: all members are private, so the trainer decides by this member's own metrics, and "
-    "members may keep different checkpoints; train for a fixed number of epochs, and save the "
-    "final model"
+    "members may keep different checkpoints",
+    "train for a fixed number of epochs, and save the final model",
 )
 
 
@@ -157,9 +158,10 @@ class LoopCallback:
         """
         if self._plan is None and not steps:
             raise ConfigError(
-                "the trainer's number of steps is unknown, because its data have no length or its "
-                "epochs no limit; pass that number to SwarmCallback as steps=, or steps=math.inf "
-                "for an open-ended run, in which members end with different models",
+                "the trainer's number of steps is unknown, because its data have no length or "
+                "its epochs no limit",
+                "pass that number to SwarmCallback as steps=, or steps=math.inf for an "
+                "open-ended run, in which members end with different models",
                 code=ErrorCode.INVALID_VALUE,
                 subject="steps",
             )
@@ -196,7 +198,8 @@ class LoopCallback:
         self.swarm = None
         line = f"members evaluate or save at different points of their plans: {conflict}"
         raise ConfigError(
-            with_hints(line, *hints),
+            line,
+            *hints,
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject=setting,
         )

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from p2pnode.errors import with_hints
 from p2pnode.integrations.callback import LoopCallback, TrainerClipping, count_samples
 from p2pnode.integrations.schedule import Schedule
 from p2pnode.loop.gradients import refuse
@@ -23,10 +24,11 @@ try:
 except ImportError:  # The same library under its other name.
     from pytorch_lightning import Callback, LightningModule, Trainer, callbacks
 
-LOCAL_AVERAGE = (
+LOCAL_AVERAGE = with_hints(
     "warning: {name} averages this member's local weights after its steps, so members save "
-    "different models; let its should_update() return `epoch_idx is not None`, which averages the "
-    "shared model after each epoch"
+    "different models",
+    "let its should_update() return `epoch_idx is not None`, which averages the shared model "
+    "after each epoch",
 )
 SCHEDULE_HINTS = (
     "use the same max_epochs at all sites, and no max_steps or val_check_interval",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from p2pnode.errors import ErrorCode, P2PNodeError
+from p2pnode.errors import ErrorCode, P2PNodeError, split_hints
 
 
 class TrainerError(P2PNodeError):
@@ -13,11 +13,11 @@ class TrainerError(P2PNodeError):
     def __init__(
         self,
         message: str,
-        *,
+        *hints: str,
         code: ErrorCode = ErrorCode.TRAINER_FAILED,
         subject: str | None = None,
     ) -> None:
-        super().__init__(message, code=code, subject=subject)
+        super().__init__(message, *hints, code=code, subject=subject)
 
 
 class LoopEnded(TrainerError):
@@ -41,5 +41,5 @@ def log_level_for(error: BaseException) -> int:
 
 def last_line(error: object) -> str:
     """Return the last line of an error's text. In a traceback, that line names the error."""
-    lines = str(error).strip().splitlines()
+    lines = split_hints(str(error))[0].strip().splitlines()
     return lines[-1].strip() if lines else "no reason given"

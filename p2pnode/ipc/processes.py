@@ -23,8 +23,9 @@ def python_executable() -> str:
     name = Path(sys.executable or "").name
     if getattr(sys, "frozen", False) or not re.match("python|pypy|graalpy", name, re.IGNORECASE):
         raise ConfigError(
-            f"this program ('{name}') contains its own Python, so it can't start the node; set "
-            "sys.executable to a Python that has p2pnode, and sys.frozen to False, before you join",
+            f"this program ('{name}') contains its own Python, so it can't start the node",
+            "set sys.executable to a Python that has p2pnode, and sys.frozen to False, before "
+            "you join",
             code=ErrorCode.TRAINER_UNAVAILABLE,
             subject="sys.executable",
         )

@@ -147,8 +147,8 @@ def _to_array(name: str, value: Any) -> NamedSum:
     if not (np.abs(array) <= MAGNITUDE_MAX).all():
         raise invalid_value(
             "values",
-            f"'{name}' is NaN, infinite or beyond {MAGNITUDE_MAX:g}; leave out missing values "
-            "before you sum",
+            f"'{name}' is NaN, infinite or beyond {MAGNITUDE_MAX:g}",
+            "leave out missing values before you sum",
         )
     return NamedSum.of(name, array.shape, array.ravel().tolist())
 

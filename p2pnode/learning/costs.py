@@ -56,9 +56,10 @@ def check_memory(needed_bytes: int, device: torch.device) -> None:
     available = available_memory(device)
     if available is not None and needed_bytes > available:
         raise ConfigError(
-            f"in sparse mode this model needs {format_size(needed_bytes)} of "
-            f"additional memory on {device}, and {format_size(available)} is available; free "
-            f"memory, raise the memory limit of the container or job, or {SMALLER_MODEL_HINT}",
+            f"in sparse mode this model needs {format_size(needed_bytes)} of additional memory on "
+            f"{device}, and {format_size(available)} is available",
+            "free memory, raise the memory limit of the container or job",
+            SMALLER_MODEL_HINT,
             code=ErrorCode.NOT_ENOUGH_MEMORY,
             subject="model",
         )

@@ -59,8 +59,9 @@ class RunningStatistics:
         if self.channels > CHANNELS_MAX:
             raise ConfigError(
                 f"the model's running statistics have {self.channels:,} channels, but members can "
-                f"share {CHANNELS_MAX:,}; pass a function as share that rejects names with "
-                "'running_', or use GroupNorm",
+                f"share {CHANNELS_MAX:,}",
+                "pass a function as share that rejects names with 'running_'",
+                "use GroupNorm",
                 code=ErrorCode.MODEL_EXCEEDS_LIMITS,
                 subject="model",
             )

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from threading import Event
 from typing import Any, Protocol
 
+from p2pnode.errors import with_hints
 from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.files.sum_store import SumStore
@@ -24,8 +25,8 @@ from p2pnode.protocols.wire.entries import EntryRange
 
 UPDATE_ENTRIES = 64  # For `guard`, whose checks should cost less than these gradients. Not tuned.
 TIES_MAX = 100  # In a row, before they are reported. Not tuned.
-COARSE_REWARD = (
-    "the reward seldom changes with the model; use a finer-grained reward, or a larger batch_size"
+COARSE_REWARD = with_hints(
+    "the reward seldom changes with the model", "use a finer-grained reward, or a larger batch_size"
 )
 
 

@@ -49,8 +49,8 @@ def select_shared(
     if unknown := sorted(chosen - trained):
         similar = difflib.get_close_matches(unknown[0], trained, 1) or sorted(trained)[:1]
         raise ConfigError(
-            f"share names '{unknown[0]}', which isn't trained; name parameters such as "
-            f"'{similar[0]}'",
+            f"share names '{unknown[0]}', which isn't trained",
+            f"name parameters such as '{similar[0]}'",
             code=code,
             subject="share",
         )
@@ -59,7 +59,8 @@ def select_shared(
     chosen = {name for name in chosen if id(parameters.get(name)) not in local_ids}
     if not chosen:
         raise ConfigError(
-            "share leaves nothing to exchange; select at least one trainable parameter",
+            "share leaves nothing to exchange",
+            "select at least one trainable parameter",
             code=code,
             subject="share",
         )

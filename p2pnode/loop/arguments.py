@@ -12,7 +12,7 @@ from typing import Any, Literal
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.sharing import Share
 from p2pnode.loop.host.validation import Evaluate
 from p2pnode.loop.joining import TIMEOUT_S
@@ -83,15 +83,16 @@ def check_model(model: nn.Module) -> None:
     """Raise `ConfigError` if the model has nothing to share yet."""
     if not any(parameter.requires_grad for parameter in model.parameters()):
         raise ConfigError(
-            "the model has no trainable parameters; let some require gradients before join()",
+            "the model has no trainable parameters",
+            "let some require gradients before join()",
             code=ErrorCode.UNSUPPORTED_MODEL,
             subject="model",
         )
     for name, value in (*model.named_parameters(), *model.named_buffers()):
         if is_lazy(value):
             raise ConfigError(
-                f"'{name}' belongs to a lazy layer, and has no shape yet; run one forward pass "
-                "before join()",
+                f"'{name}' belongs to a lazy layer, and has no shape yet",
+                "run one forward pass before join()",
                 code=ErrorCode.UNSUPPORTED_MODEL,
                 subject="model",
             )
@@ -163,7 +164,8 @@ def parse_gradient_terms(
         raise _wrong_type("share_gradients", "True or False", share_gradients)
     if max_grad_norm is not None and not share_gradients:
         raise ConfigError(
-            "max_grad_norm has an effect only with share_gradients=True; clip in your loop instead",
+            "max_grad_norm has an effect only with share_gradients=True",
+            "clip in your loop instead",
             code=ErrorCode.UNUSED_SETTING,
             subject="max_grad_norm",
         )
@@ -186,9 +188,7 @@ def parse_gradient_terms(
     else:
         norm = None if max_grad_norm is None else float(max_grad_norm)
         return GradientTerms(steps=plan, max_grad_norm=norm)
-    raise ConfigError(
-        with_hints(line, hint), code=ErrorCode.CONFLICTING_SETTINGS, subject="share_gradients"
-    )
+    raise ConfigError(line, hint, code=ErrorCode.CONFLICTING_SETTINGS, subject="share_gradients")
 
 
 def _is_number(value: object) -> bool:

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2pnode.errors import with_hints
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import is_sharded, parameters_of, read_numbers
 
@@ -20,10 +21,11 @@ UNCHANGED_STEPS_MAX = 100
 UNCHANGED_STEPS_MIN = 10  # A plan of at most this many steps gets no warning. Not tuned.
 WATCH_INTERVAL_STEPS = 500  # A watch reads all weights twice, and waits for the GPU. Not tuned.
 
-MODEL_UNCHANGED = (
-    "warning: your steps don't change the model that was passed to join(), so peers learn nothing "
-    "from this loop; train that model and not a copy, and check that the optimizer holds its "
-    "parameters and has a learning rate above 0"
+MODEL_UNCHANGED = with_hints(
+    "warning: your steps don't change the model that was passed to join(), so peers learn "
+    "nothing from this loop",
+    "train that model and not a copy, and check that the optimizer holds its parameters and has "
+    "a learning rate above 0",
 )
 
 

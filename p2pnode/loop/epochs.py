@@ -8,7 +8,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.learning.setup import shared_ids
 from p2pnode.loop.member import Member
 from p2pnode.loop.returning import check_epochs, check_whole_plan
@@ -16,15 +16,16 @@ from p2pnode.loop.swapping import WeightSwap
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import named_tensors
 
-EPOCH_UNFINISHED = (
+EPOCH_UNFINISHED = with_hints(
     "warning: an epoch was left before its end, so what the script validates or saves afterward "
-    "has this member's local weights; instead of `break`, shorten an epoch with "
-    "swarm.epoch(itertools.islice(loader, n)), and take a sample batch from the loader itself"
+    "has this member's local weights",
+    "instead of `break`, shorten an epoch with swarm.epoch(itertools.islice(loader, n)), and "
+    "take a sample batch from the loader itself",
 )
-LOCAL_STATE_DICT = (
-    "warning: this state_dict() has this member's local weights, which are biased toward its "
-    "data; to validate and save the shared model, train with `for batch in swarm.epoch(loader):` "
-    "and do so after that loop"
+LOCAL_STATE_DICT = with_hints(
+    "warning: this state_dict() has this member's local weights, which are biased toward its data",
+    "to validate and save the shared model, train with `for batch in swarm.epoch(loader):` and "
+    "do so after that loop",
 )
 COPIES_WERE_LOCAL = (
     "any copies of the model that the script has made during training, such as checkpoints, have "

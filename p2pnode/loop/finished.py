@@ -43,8 +43,8 @@ def load_final_model(member: Member) -> Outcome:
     outcome = replace(outcome, digest=weights_digest(loop.end()))
     if checkpoint is not None:
         notify(
-            printable(f"the run '{member.run.label}' is finished, so the model holds its result; ")
-            + TRAIN_AGAIN_HINT
+            printable(f"the run '{member.run.label}' is finished, so the model holds its result"),
+            TRAIN_AGAIN_HINT,
         )
     return outcome
 
@@ -54,7 +54,7 @@ def serve_if_asked(member: Member) -> None:
 
     def serve() -> None:
         if member.node is not None and member.node.settings.serve:
-            notify("serving the final model to members that have missed the end; Ctrl-C stops")
+            notify("serving the final model to members that have missed the end", "Ctrl-C stops")
             member.waiting.until(lambda: False)
 
     member.waiting.on_rank_zero(serve, None)
@@ -70,8 +70,9 @@ def _open_final_checkpoint(run: Run) -> CheckpointFile:
     else:
         return checkpoint
     raise ConfigError(
-        f"the run '{run.label}' is finished, but its final model {problem}; get it from another "
-        f"member with `p2pnode export`, or {TRAIN_AGAIN_HINT}",
+        f"the run '{run.label}' is finished, but its final model {problem}",
+        "get it from another member with `p2pnode export`",
+        TRAIN_AGAIN_HINT,
         code=ErrorCode.DAMAGED_FILE,
         subject=str(run.directory),
     )

@@ -64,7 +64,9 @@ HAS_MISSED_STEPS = with_hints(
 def refuse(reason: str, *hints: str) -> ConfigError:
     """Return the error for a script that can't share gradients."""
     return ConfigError(
-        with_hints(f"share_gradients=True {reason}", *hints, WITHOUT_HINT),
+        f"share_gradients=True {reason}",
+        *hints,
+        WITHOUT_HINT,
         code=ErrorCode.CONFLICTING_SETTINGS,
         subject="share_gradients",
     )
@@ -301,4 +303,4 @@ class _Timing:
             less = (
                 f"each step sends {self._size / 1e6:.2g} MB to each member; train fewer parameters"
             )
-            notify(with_hints(line, less, "or accumulate more batches in each step", WITHOUT_HINT))
+            notify(line, less, "or accumulate more batches in each step", WITHOUT_HINT)

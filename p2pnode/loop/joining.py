@@ -15,7 +15,7 @@ from typing import Any
 
 from p2pnode.config.config import DEFAULT_SWARM, default_data_dir
 from p2pnode.config.invitation import date, decode, is_invitation, read_join
-from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.notices import notify, printable, show_secret
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.node import NodeStatus
@@ -24,10 +24,6 @@ from p2pnode.storage.directory import LOOPS, SWARM_KEY_FILE, peer_id, prepare_di
 JOIN_VARIABLE = "P2PNODE_JOIN"
 # Time to ask a partner to start, but less than the ten minutes for which NCCL's other ranks wait.
 TIMEOUT_S = 300.0
-WEIGHTS_REPLACED = (
-    "loaded the run's weights into the model, in place of yours; if you keep a separate copy of "
-    "the model, such as a moving average, make it after join()"
-)
 
 
 def find_invitation(argument: str | Sequence[str] | None, swarm: str) -> tuple[str | None, str]:
@@ -52,8 +48,9 @@ def find_invitation(argument: str | Sequence[str] | None, swarm: str) -> tuple[s
     if swarm not in (DEFAULT_SWARM, name):
         source = "invitation" if given else JOIN_VARIABLE
         raise ConfigError(
-            f"{source} holds an invitation to the swarm '{name}', but this script joins '{swarm}'; "
-            f"use an invitation to '{swarm}', or keep one swarm and name each trial with run=",
+            f"{source} holds an invitation to the swarm '{name}', but this script joins '{swarm}'",
+            f"use an invitation to '{swarm}'",
+            "keep one swarm and name each trial with run=",
             code=ErrorCode.WRONG_SWARM,
             subject=source,
         )
@@ -65,7 +62,8 @@ def _to_texts(value: object) -> list[str]:
     items: Sequence[Any] = value if isinstance(value, list | tuple) else [value or ""]
     if not all(isinstance(item, str) for item in items):
         raise ConfigError(
-            "invitation must be a string or a list of strings; for a file, pass '@FILE'",
+            "invitation must be a string or a list of strings",
+            "for a file, pass '@FILE'",
             code=ErrorCode.INVALID_VALUE,
             subject="invitation",
         )
@@ -99,11 +97,13 @@ def report_start(
     message = f"{'resumed' if is_resumed else verb} {run}"
     if is_resumed or steps:
         message += f" at step {steps:,}"
+    if status.peers and not is_resumed:
+        message += ", with the run's weights"
     if not status.peers:
-        message += f"; {'training alone' if trains else 'alone'} until a peer is connected"
+        message += f", {'training alone' if trains else 'alone'} until a peer is connected"
     hint = "to start over instead, pass another name as run=, at all sites"
     hints = [hint] if is_resumed and skips else []
-    notify(with_hints(printable(message), *hints))
+    notify(printable(message), *hints)
 
 
 def show_invitation(answer: Mapping[str, Any]) -> None:
@@ -133,7 +133,8 @@ def resolve_data_dir(data_dir: str | Path | None, swarm: str) -> Path:
         return Path(data_dir).expanduser().absolute()
     if os.sep in swarm or swarm.startswith("."):
         raise ConfigError(
-            f"swarm name '{swarm}' is not a valid directory name; pass data_dir",
+            f"swarm name '{swarm}' is not a valid directory name",
+            "pass data_dir",
             code=ErrorCode.INVALID_VALUE,
             subject="swarm",
         )

@@ -156,7 +156,8 @@ class Lifecycle:
         if is_other_model and self._is_in_block:
             raise ConfigError(
                 "join() was called inside the `with` block of another model, but a member takes "
-                f"part in one run at a time; {_TWO_MODELS_HINT}",
+                "part in one run at a time",
+                _TWO_MODELS_HINT,
                 code=ErrorCode.MISPLACED_CALL,
                 subject="join",
             )
@@ -301,7 +302,7 @@ class Lifecycle:
             run = self.member.started.run.directory.name
             export = command(f"export final.safetensors --run {run}", arguments.directory)
             line = f"warning: {doubt}, so a checkpoint chosen as best may be wrong"
-            notify(with_hints(line, f"to get the final model instead, run {export}"))
+            notify(line, f"to get the final model instead, run {export}")
         if self.outcome.epsilon is not None:
             notify(f"this member has spent epsilon {self.outcome.epsilon:.3g}, over all its runs")
         notify(printable(str(self.outcome)))
@@ -344,7 +345,7 @@ def warn_if_inherited(member: Member, last: Interruption | None) -> None:
     run = member.started.run
     if run and last and run.id == last.run.id and member.arguments.resume_step == "run":
         line = "warning: this new model continues the interrupted run, from that run's weights"
-        notify(with_hints(line, "if it is another trial or fold, give each a name with run="))
+        notify(line, "if it is another trial or fold, give each a name with run=")
 
 
 def members_of_this_thread() -> set[str]:
@@ -360,7 +361,7 @@ def _check_ended_well(choice: Outcome, member: Member, *, has_waited: bool) -> N
     if choice.reason is OutcomeReason.INTERRUPTED:
         cause = "its node has stopped" if member.has_lost_node else "its last updates are stuck"
         log_path = member.arguments.directory / LOG_FILE
-        problem = f"{cause} (see {log_path}); start the script again"
+        problem = with_hints(f"{cause} (see {log_path})", "start the script again")
     elif lacks_result and choice.is_final and has_waited:
         problem = str(choice)
     else:

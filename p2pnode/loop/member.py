@@ -28,9 +28,10 @@ from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.storage.runs import Run, read_run
 
-ALL_ARE_PRIVATE = (
+ALL_ARE_PRIVATE = with_hints(
     "mean() is not available while all members with a script are private, because none sends its "
-    "values; train for a fixed number of epochs, and save the final model"
+    "values",
+    "train for a fixed number of epochs, and save the final model",
 )
 
 
@@ -108,7 +109,8 @@ class Member:
         """See `Swarm.run`."""
         if self.started.run is None:
             raise ConfigError(
-                "run is available only on rank 0; test the rank first",
+                "run is available only on rank 0",
+                "test the rank first",
                 code=ErrorCode.MISPLACED_CALL,
                 subject="run",
             )
@@ -151,7 +153,7 @@ class Member:
             failure = saving.exception() if saving.done() else "the disk is full or slow"
             if failure and node.is_running and not self.is_unsaved:
                 line = f"warning: a kill of all members could lose the latest epochs: {failure}"
-                notify(with_hints(line, f"check the disk of {self.arguments.directory}"))
+                notify(line, f"check the disk of {self.arguments.directory}")
             self.is_unsaved = bool(failure)
 
         if self.state is State.TRAINING and self.arguments.trains and self.loop.has_stepped:
@@ -228,14 +230,14 @@ class Member:
 
     def check_open(self) -> None:
         if self.is_closed:
-            raise NotRunning("the swarm is closed; make this call before close(), or join() again")
+            raise NotRunning("the swarm is closed", "make this call before close()", "join() again")
 
     def check_node(self) -> None:
         """Further training would be lost, and the script would take its own model for shared."""
         if self.has_lost_node:
             assert self.node is not None
             raise NotRunning(
-                f"the node has stopped (see {self.node.log_path}); start the script again"
+                f"the node has stopped (see {self.node.log_path})", "start the script again"
             )
 
     def check_not_evaluating(self, method: str) -> None:
@@ -249,8 +251,8 @@ class Member:
     def check_not_forked(self, method: str) -> None:
         if self.state is State.FORKED:
             raise ConfigError(
-                f"{method}() was called in a forked process, such as a DataLoader worker; call it "
-                "in the process that called join()",
+                f"{method}() was called in a forked process, such as a DataLoader worker",
+                "call it in the process that called join()",
                 code=ErrorCode.MISPLACED_CALL,
                 subject=method,
             )
@@ -261,8 +263,8 @@ class Member:
         self.check_open()
         if self.planned is None:
             raise ConfigError(
-                f"{method}() can wait for the other members only in a planned run; pass this "
-                "member's number of steps to join() as steps=",
+                f"{method}() can wait for the other members only in a planned run",
+                "pass this member's number of steps to join() as steps=",
                 code=ErrorCode.MISPLACED_CALL,
                 subject=method,
             )
@@ -273,7 +275,8 @@ class Member:
             raise NotRunning(f"{method}() needs a node, and none runs for this finished run")
         if self.node is None:
             raise ConfigError(
-                f"{method}() can only be called on rank 0; test the rank first",
+                f"{method}() can only be called on rank 0",
+                "test the rank first",
                 code=ErrorCode.MISPLACED_CALL,
                 subject=method,
             )

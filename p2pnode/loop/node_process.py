@@ -97,7 +97,8 @@ class NodeProcess:
             self._process, self._socket = _spawn(self.log_path)
         except OSError as error:
             raise ConfigError(
-                f"could not start a node in {settings.data_dir}: {error}; check its permissions",
+                f"could not start a node in {settings.data_dir}: {error}",
+                "check its permissions",
                 code=ErrorCode.NODE_START_FAILED,
                 subject="data_dir",
             ) from None
@@ -137,7 +138,8 @@ class NodeProcess:
             return call.result()
         except (ControlError, NotRunning) as error:
             raise ConfigError(
-                f"the node failed while it was joining; see {self.log_path}",
+                "the node failed while it was joining",
+                f"see {self.log_path}",
                 code=ErrorCode.NODE_START_FAILED,
             ) from error
 
@@ -182,7 +184,9 @@ class NodeProcess:
             return self.submit(call).result(timeout_s)
         except TimeoutError:
             raise TimeoutError(
-                f"the node did not respond within {timeout_s:.0f} s; see {self.log_path}"
+                with_hints(
+                    f"the node did not respond within {timeout_s:.0f} s", f"see {self.log_path}"
+                )
             ) from None
 
     def read_progress(self) -> SwarmProgress | None:
@@ -255,7 +259,7 @@ class NodeProcess:
     def _fail_pending(self) -> None:
         for number in list(self._pending):
             if (pending := self._pending.pop(number, None)) is not None:
-                pending[1].set_exception(NotRunning(f"the node has stopped; see {self.log_path}"))
+                pending[1].set_exception(NotRunning("the node has stopped", f"see {self.log_path}"))
 
 
 def load_settings(

@@ -43,9 +43,8 @@ RESULT_REPEATED = with_hints(
     "restore the script's best score after a restart, so that no repeated epoch replaces its file",
     _COPY_BEST,
 )
-RESULT_UNKNOWN = (
-    "mean() returns NaN, because the members' result for this step is no longer known; "
-    + _COPY_BEST
+RESULT_UNKNOWN = with_hints(
+    "mean() returns NaN, because the members' result for this step is no longer known", _COPY_BEST
 )
 
 
@@ -89,7 +88,8 @@ class PlannedRun:
         if steps > self.plan:
             self.warn_once(
                 f"the loop has exceeded its plan of {self.plan:,} steps, so its steps count only "
-                "until another member finishes; pass the number of all calls of step() as steps="
+                "until another member finishes",
+                "pass the number of all calls of step() as steps=",
             )
         is_level = steps >= node.pace.first_step
         if self._is_level and not is_level and not node.pace.has_run_ended:
@@ -216,13 +216,15 @@ class PlannedRun:
             result = self._call(node, StateDigest("loaded", _digest(outcome.digest.encode())))
             if not result.callers:
                 self.warn_once(
-                    "this member has missed the end, so the weights that its script has loaded may "
-                    "differ from the others'; compare the digests in their last lines"
+                    "this member has missed the end, so the weights that its script has loaded "
+                    "may differ from the others'",
+                    "compare the digests in their last lines",
                 )
             elif not result.is_unanimous:
                 self.warn_once(
-                    "members have loaded different weights after their last step; a script that "
-                    "keeps its best weights must also restore them after a restart"
+                    "members have loaded different weights after their last step",
+                    "have the script choose its best weights by swarm.mean(), and restore them "
+                    "after a restart",
                 )
 
         self._waiting.with_node(compare, None)
@@ -233,14 +235,14 @@ class PlannedRun:
         if result.unmatched:
             self.warn_once(
                 f"{printable(list_names(result.unmatched))} made no matching call of epoch(), "
-                "mean() or shared(wait=True), so members may decide differently and save different "
-                "models; all must train for the same number of epochs, and make the same calls, "
-                "with the same shapes"
+                "mean() or shared(wait=True), so members may save different models",
+                "train for the same number of epochs at all sites",
+                "make the same calls at all sites, with values of the same shapes",
             )
         if result.non_finite:
             self.warn_once(
-                f"{printable(list_names(result.non_finite))} passed NaN or infinity to mean(); all "
-                "members leave out such values, and get NaN only if no other value remains"
+                f"{printable(list_names(result.non_finite))} passed NaN or infinity to mean(), "
+                "which leaves such values out"
             )
         return result
 
@@ -267,11 +269,11 @@ class PlannedRun:
             return GradientsGathered(StepKind.OWN)
         return answer.result()
 
-    def warn_once(self, warning: str) -> None:
+    def warn_once(self, warning: str, *hints: str) -> None:
         """Print a warning, unless it was printed before."""
         if warning not in self._warnings:
             self._warnings.add(warning)
-            notify(f"warning: {warning}")
+            notify(f"warning: {warning}", *hints)
 
 
 class _LinkWatch:
@@ -296,13 +298,11 @@ class _LinkWatch:
         )
         if names := [name for name in checks if checks[name] * LINK_CHECK_S >= UNLINKED_S_MAX]:
             raise ConfigError(
-                with_hints(
-                    "share_gradients=True needs a link between all members, but this one has none "
-                    f"to {printable(list_names(names))}",
-                    "open a port at one of the sites, or use a relay; `p2pnode doctor` checks that",
-                    "a run can have ten members, including those that only evaluate",
-                    "or leave out share_gradients at all sites",
-                ),
+                "share_gradients=True needs a link between all members, but this one has none "
+                f"to {printable(list_names(names))}",
+                "open a port at one of the sites, or use a relay; `p2pnode doctor` checks that",
+                "a run can have ten members, including those that only evaluate",
+                "or leave out share_gradients at all sites",
                 code=ErrorCode.NOT_CONNECTED,
                 subject="share_gradients",
             )

@@ -77,7 +77,7 @@ def check_not_ahead(resume_step: int, *, reached: int, plan: int) -> None:
     message = with_hints(
         f"the script resumes at step {resume_step:,}, but the members have the run's updates only "
         f"up to step {reached:,}",
-        "start from an earlier checkpoint, or from none; this one may belong to another attempt",
+        "if this checkpoint belongs to another attempt, start from an earlier one, or from none",
         FROM_CHECKPOINT_HINT,
     )
     raise ConfigError(message, code=ErrorCode.CONFLICTING_SETTINGS, subject="resume_step")

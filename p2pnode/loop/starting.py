@@ -36,7 +36,7 @@ from p2pnode.loop.arguments import Arguments, check_model
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.unshared import FrozenRecord
-from p2pnode.loop.joining import WEIGHTS_REPLACED, report_start, show_invitation
+from p2pnode.loop.joining import report_start, show_invitation
 from p2pnode.loop.lifecycle import members_of_this_thread
 from p2pnode.loop.load_watch import LoadWatch
 from p2pnode.loop.member import ALL_ARE_PRIVATE, Member
@@ -48,7 +48,6 @@ from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify
 from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.encoding import tensors
-from p2pnode.protocols.encoding.streamed import are_equal
 from p2pnode.status.reach import invitation_document
 from p2pnode.storage.gradient_terms import read_terms
 from p2pnode.storage.metadata import header_with, validate_metadata
@@ -81,7 +80,7 @@ def start_member(model: nn.Module, arguments: Arguments) -> Member:
         return started.is_finished, started.is_resumed
 
     was_finished, is_resumed = waiting.on_rank_zero(start_node, tuple[bool, bool])
-    _load_starting_point(loop, trainer, initial, is_quiet=arguments.is_quiet or was_finished)
+    _load_starting_point(loop, trainer)
     return Member(
         arguments=arguments,
         loop=loop,
@@ -200,21 +199,16 @@ def _is_finished(error: BaseException) -> bool:
     return isinstance(error, ConfigError) and error.code is ErrorCode.RUN_FINISHED
 
 
-def _load_starting_point(
-    loop: LoopModel, trainer: LoopServer | None, initial: tensors.Model, *, is_quiet: bool
-) -> None:
+def _load_starting_point(loop: LoopModel, trainer: LoopServer | None) -> None:
     point = trainer.restored.result() if trainer else None
     weights = point.weights if point else None
     try:
-        is_changed = weights is not None and not are_equal(weights, initial)
         loop.parameters.load(weights)
     finally:
         if trainer is not None:
             trainer.loaded.set()
     loop.unshared.load(point.unshared if point else {})
     if point is not None:
-        if is_changed and not is_quiet:
-            notify(WEIGHTS_REPLACED)
         for notice in point.notices:
             notify(notice)
 

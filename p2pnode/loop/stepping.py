@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from torch import Tensor
 
-from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
+from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, with_hints
 from p2pnode.ipc.calls import ReportEvaluation
 from p2pnode.ipc.statistics import COUNT_MIN, StatisticsDisclosure
 from p2pnode.learning.digest import weights_digest
@@ -79,7 +79,8 @@ class Stepper:
         member.check_node()
         if member.was_finished:
             raise ConfigError(
-                f"the run is finished, and takes no further step; {TRAIN_AGAIN_HINT}",
+                "the run is finished, and takes no further step",
+                TRAIN_AGAIN_HINT,
                 code=ErrorCode.RUN_FINISHED,
                 subject="run",
             )
@@ -99,7 +100,9 @@ class Stepper:
             if member.state is State.STOPPED:
                 member.loads.on_step()
             else:
-                warnings.warn("step() called after close(); call join() again", stacklevel=3)
+                warnings.warn(
+                    with_hints("step() called after close()", "call join() again"), stacklevel=3
+                )
             member.loop.go_to(member.loop.steps + 1)
 
     def _take_step(self, loss: Tensor | float | None) -> None:
@@ -157,7 +160,8 @@ class Stepper:
         except (RuntimeError, MemoryError) as error:  # A script might catch it, and go on alone.
             self._lifecycle.abort()
             raise P2PNodeError(
-                f"could not exchange updates ({error}); start the script again",
+                f"could not exchange updates ({error})",
+                "start the script again",
                 code=ErrorCode.TRAINER_FAILED,
             ) from error
 

@@ -9,7 +9,7 @@ from functools import partial
 
 import torch
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.learning.files.stash import stash
 from p2pnode.loop.change_watch import compute_checksums
 from p2pnode.loop.member import Member, State
@@ -116,16 +116,18 @@ class WeightSwap:
         if not (self.is_swapped and self._member.has_local_weights):
             return
         if self._open_blocks:
-            message = (
-                "step() was called while a `with swarm.shared():` block is open, whose end undoes "
-                "all training; end that block first, or train a copy.deepcopy(model) that you make "
-                "inside it"
+            message = with_hints(
+                "step() was called while a `with swarm.shared():` block is open, whose end "
+                "undoes all training",
+                "end that block first",
+                "train a copy.deepcopy(model) that you make inside it",
             )
         else:
-            message = (
+            message = with_hints(
                 "step() was called after the end of an epoch, while the model has the shared "
-                "weights; take every step inside `for batch in swarm.epoch(loader):`, and put "
-                "anything that reads ahead, such as a prefetcher, inside that call"
+                "weights",
+                "take every step inside `for batch in swarm.epoch(loader):`, and put anything "
+                "that reads ahead, such as a prefetcher, inside that call",
             )
         raise ConfigError(message, code=ErrorCode.MISPLACED_CALL, subject="step")
 

@@ -105,7 +105,8 @@ class Waiting:
         while (command := ranks.broadcast_int(0)) != _Command.DONE:
             if command == _Command.FAILED:
                 raise ConfigError(
-                    "rank 0 has failed to join or to wait; see its error message",
+                    "rank 0 has failed to join or to wait",
+                    "see its error message",
                     code=ErrorCode.RANKS_OUT_OF_STEP,
                 )
         return msgspec.msgpack.decode(ranks.broadcast_bytes(b""), type=result_type)
@@ -151,9 +152,10 @@ class Waiting:
         own = self._find_own_members() if waited_s >= CHECK_S else set()
         if names := [each.name for each in awaited if each.id in own and each.is_stepping]:
             raise ConfigError(
-                f"this member would wait forever for {list_names(names)}, which the "
-                "same thread trains; give each member its own thread or process, or pass "
-                "steps=math.inf",
+                f"this member would wait forever for {list_names(names)}, which the same thread "
+                "trains",
+                "give each member its own thread or process",
+                "pass steps=math.inf",
                 code=ErrorCode.MISPLACED_CALL,
                 subject="steps",
             )
@@ -164,7 +166,7 @@ class Waiting:
 class _WaitLine:
     """On a terminal, one line that updates during a long wait. Elsewhere, ever rarer lines.
 
-    A cause that has a remedy also gets a lasting line, once for each set of members.
+    A cause that has hints also gets a lasting line, once for each set of members.
     """
 
     def __init__(self) -> None:
@@ -180,7 +182,7 @@ class _WaitLine:
         holdup = replace(holdup, message=holdup.message + self._estimate(holdup, awaited))
         total_s = self._waited_s + waited_s
         subject = (holdup.cause, tuple(member.id for member in awaited))
-        if holdup.remedy and waited_s >= REMEDY_S and subject not in self._explained:
+        if holdup.hints and waited_s >= REMEDY_S and subject not in self._explained:
             self._explained.add(subject)
             self._log_at_s = max(self._log_at_s, total_s + LOG_INTERVAL_S_MIN)
             self._clear()
@@ -189,7 +191,7 @@ class _WaitLine:
             self._draw(f"p2pnode: {holdup.message}")
         elif total_s >= self._log_at_s and not _is_terminal():
             self._log_at_s = total_s + min(LOG_INTERVAL_S_MAX, total_s)
-            notify(str(holdup))
+            notify(holdup.message)
 
     def end_wait(self, seconds: float) -> None:
         self._waited_s += seconds
@@ -229,9 +231,9 @@ class _WaitLine:
         step_s = (now - first_at) / (last.steps - first_steps)
         if cause is HoldupCause.CATCHING_UP:
             left_s = step_s * (last.wait.first_step - last.steps)
-            return f"; the wait ends in about {format_duration(left_s)}"
+            return f" (the wait ends in about {format_duration(left_s)})"
         if cause in (HoldupCause.IN_TRANSIT, HoldupCause.SLOWER):
-            return f"; the run ends in about {format_duration(step_s * (last.plan - last.steps))}"
+            return f" (the run ends in about {format_duration(step_s * (last.plan - last.steps))})"
         return ""
 
 

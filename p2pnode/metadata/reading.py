@@ -68,7 +68,8 @@ def swarm_metadata(
     own = validate_metadata(default, "default")
     if not isinstance(swarm, str):
         raise ConfigError(
-            f"swarm must be a name (str), got {type(swarm).__name__}; pass your values as default=",
+            f"swarm must be a name (str), got {type(swarm).__name__}",
+            "pass your values as default=",
             code=ErrorCode.INVALID_VALUE,
             subject="swarm",
         )
@@ -83,8 +84,9 @@ def swarm_metadata(
         return own.to_dict()
     if is_provisional(found):
         raise ConfigError(
-            "the swarm's creator is still collecting statistics; call p2pnode.shared_statistics() "
-            "as it does, or try again when it has started to train",
+            "the swarm's creator is still collecting statistics",
+            "call p2pnode.shared_statistics() as it does",
+            "try again when it has started to train",
             code=ErrorCode.METADATA_UNAVAILABLE,
             subject="invitation",
         )
@@ -92,8 +94,9 @@ def swarm_metadata(
     values = found.to_dict()
     if missing := [name for name, _ in own.digests if name not in values]:
         raise ConfigError(
-            f"the run has no metadata '{missing[0]}' (it has: {', '.join(values) or 'none'}); "
-            f"use the other members' names, or {NEW_RUN_HINT}",
+            f"the run has no metadata '{missing[0]}' (it has: {', '.join(values) or 'none'})",
+            "use the other members' names",
+            NEW_RUN_HINT,
             code=ErrorCode.METADATA_MISMATCH,
             subject=missing[0],
         )

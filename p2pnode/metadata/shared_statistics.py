@@ -192,8 +192,8 @@ def _load_settings(
     settings = load_settings(directory, swarm, invitation, config, run)
     if settings.join and not is_invitation(invitation or ""):
         raise ConfigError(
-            "shared statistics need a swarm with a creator; leave out the setting join, "
-            "and pass an invitation instead",
+            "shared statistics need a swarm with a creator",
+            "leave out the setting join, and pass an invitation instead",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="join",
         )

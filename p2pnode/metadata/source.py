@@ -153,8 +153,10 @@ class MetadataSource:
                 return metadata
         if answers and not (self.has_answer or is_admitted):
             raise ConfigError(
-                "the inviting member refused the invitation, which has expired, is used up or was "
-                "revoked by a ban; pass the data_dir that has joined with it, or ask for a new one",
+                "the inviting member refused the invitation, which has expired, is used up or "
+                "was revoked by a ban",
+                "pass the data_dir that has joined with it",
+                "ask for a new one",
                 code=ErrorCode.METADATA_UNAVAILABLE,
                 subject="invitation",
             )

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config.config import command
-from p2pnode.errors import ControlError, ErrorCode, NotRunning
+from p2pnode.errors import ControlError, ErrorCode, NotRunning, with_hints
 from p2pnode.status.node import NodeStatus
 from p2pnode.status.serialization import from_json
 from p2pnode.storage.directory import SOCKET_FILE, socket_address, suggest_start
@@ -43,7 +43,9 @@ async def ask_async(
                 answer = json.loads(await reader.readline())
     except TimeoutError:
         raise TimeoutError(
-            f"the node in {directory} did not respond within {timeout:.0f} s; try again"
+            with_hints(
+                f"the node in {directory} did not respond within {timeout:.0f} s", "try again"
+            )
         ) from None
     except (OSError, ValueError):  # A daemon that dies mid-answer leaves invalid JSON.
         raise NotRunning(_explain_no_answer(directory)) from None
@@ -63,29 +65,32 @@ async def ask_async(
 def _explain_no_answer(directory: Path) -> str:
     with contextlib.suppress(OSError):  # The directory does not exist.
         if is_full(directory):
-            return (
-                f"no node responds in {directory}, whose disk is full; free some space, and a "
-                "waiting node will continue automatically"
+            return with_hints(
+                f"no node responds in {directory}, whose disk is full",
+                "free some space, and a waiting node will continue automatically",
             )
     holder = lock_holder(directory)
     if holder is not None and holder.is_remote:
-        return f"the node in {directory} runs as {holder}; run this command there"
+        return with_hints(f"the node in {directory} runs as {holder}", "run this command there")
     if holder is not None:
         return (
             f"{holder} has locked {directory}, but does not answer; it may be starting or "
             "stopping, so try again in a moment"
         )
     if holder := unreleased_elsewhere(directory):
-        return (
-            f"the node in {directory} was last started as {holder}; run this command there, or, if "
-            f"it was killed, start it with {command('run', directory)}"
+        return with_hints(
+            f"the node in {directory} was last started as {holder}",
+            "run this command there, or, if it was killed, start it with "
+            f"{command('run', directory)}",
         )
     # `train` keeps its node within the model's directory. The tutorial uses NAME-node.
     for nearby in (directory / "node", *map(Path, sorted(glob("*/node") + glob("*node")))):
         if lock_holder(nearby) is not None:
             option = f"--data-dir {shlex.quote(str(nearby))}"
-            return f"no node runs in {directory}, but a node runs in {nearby}; pass `{option}`"
-    return f"no node runs in {directory}; {suggest_start(directory)}"
+            return with_hints(
+                f"no node runs in {directory}, but a node runs in {nearby}", f"pass `{option}`"
+            )
+    return with_hints(f"no node runs in {directory}", *suggest_start(directory))
 
 
 def ask(directory: Path, request: dict[str, Any], timeout: float = 10.0) -> dict[str, Any]:
@@ -113,6 +118,7 @@ def _parse_status(answer: dict[str, Any]) -> NodeStatus:
         return from_json(NodeStatus, answer)
     except ValueError as error:
         raise ControlError(
-            f"the daemon's status can't be read ({error}); restart it with this version of p2pnode",
+            f"the daemon's status can't be read ({error})",
+            "restart it with this version of p2pnode",
             code=ErrorCode.REQUEST_FAILED,
         ) from None

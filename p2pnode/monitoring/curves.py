@@ -95,7 +95,8 @@ def curves(
     names += [name for name in BUILTIN_METRICS if any(name in row for row in all_rows)]
     if not names:
         raise ConfigError(
-            "no model has been evaluated yet; wait for the first evaluation",
+            "no model has been evaluated yet",
+            "wait for the first evaluation",
             code=ErrorCode.NO_NODE_DATA,
         )
     if metric is None:
@@ -144,7 +145,8 @@ def _plan(rows: Sequence[Row]) -> int:
         if row.get("plan"):
             return int(row["plan"])
     raise ConfigError(
-        f"the run of {_node_name(rows)} has no plan; plot it against steps",
+        f"the run of {_node_name(rows)} has no plan",
+        "plot it against steps",
         code=ErrorCode.INVALID_VALUE,
         subject="--against",
     )

@@ -232,8 +232,8 @@ class Transport(ABC):
             ConfigError: This transport does not count its bytes.
         """
         raise ConfigError(
-            "this transport doesn't count its bytes, so it can't enforce a data cap; remove the "
-            "data_cap setting",
+            "this transport doesn't count its bytes, so it can't enforce a data cap",
+            "remove the data_cap setting",
             code=ErrorCode.UNUSED_SETTING,
             subject="data_cap",
         )

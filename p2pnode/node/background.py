@@ -226,8 +226,8 @@ class BackgroundNode:
     def _check_thread(self) -> None:
         if threading.current_thread() is self._thread:
             raise ConfigError(
-                "a BackgroundNode can't wait for its own thread; inside call, use the Node that "
-                "your function receives",
+                "a BackgroundNode can't wait for its own thread",
+                "inside call, use the Node that your function receives",
                 code=ErrorCode.INVALID_REQUEST,
             )
 

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
+from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, with_hints
 from p2pnode.storage.directory import SOCKET_FILE
 from p2pnode.storage.listener import Listener
 
@@ -55,8 +55,8 @@ async def control_server(directory: Path, handler: Handler) -> AsyncIterator[Non
             await listener.start()
         except OSError as error:
             raise ConfigError(
-                f"control socket {path} can't be created ({error.strerror}); choose another data "
-                "directory",
+                f"control socket {path} can't be created ({error.strerror})",
+                "choose another data directory",
                 code=ErrorCode.UNUSABLE_DATA_DIR,
                 subject=str(path),
             ) from None
@@ -100,7 +100,7 @@ async def _respond(line: bytes, handler: Handler) -> dict[str, Any]:
     except P2PNodeError as error:
         return {"error": str(error), "code": error.code, "subject": error.subject}
     except TimeoutError:
-        message = f"'{action}' took longer than {WORK_S_MAX:.0f} s; try again later"
+        message = with_hints(f"'{action}' took longer than {WORK_S_MAX:.0f} s", "try again later")
     except Exception as error:  # A bug in a handler, or a full disk, must not end the daemon.
         log.exception("control request failed")
         message = f"'{action}' failed: {type(error).__name__}: {error}"

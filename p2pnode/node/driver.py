@@ -31,10 +31,12 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import DialFailed, Event, Frame, Join, PeerDown, PeerUp, Tick
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
+from p2pnode.protocols.wire.identity import PeerId, author_of, display_name, peer_text
 from p2pnode.protocols.wire.members import Admission, Ban
+from p2pnode.protocols.wire.quoting import quote
 from p2pnode.status.link_failures import LinkFailure
 from p2pnode.status.node import RefusalKind
+from p2pnode.status.progress import members_of
 
 log = logging.getLogger(__name__)
 
@@ -178,7 +180,7 @@ class CoreDriver:
             kind = previous.kind
             reason = previous.reason
         if previous is not None and reason != previous.reason:  # The alert logs only the first.
-            log.warning("a link to %s failed: %s", peer_text(peer), reason)
+            log.warning("a link to %s failed: %s", self.name_of(peer), reason)
         self.refusals[peer] = RefusedLink(kind=kind, reason=reason, at=time.monotonic())
         if len(self.refusals) > REFUSALS_MAX:
             del self.refusals[next(iter(self.refusals))]
@@ -282,7 +284,8 @@ class CoreDriver:
                 self._store_record(effect, parts)
             case fx.Report():
                 self._track_report(effect)
-                log_report(effect, self.links.get(effect.peer, "-") if effect.peer else "-")
+                address = self.links.get(effect.peer, "-") if effect.peer else "-"
+                log_report(effect, address, self.name_of)
         if isinstance(parts, Components):
             self._carry_out_learning(parts, effect)
 
@@ -322,11 +325,11 @@ class CoreDriver:
         assert isinstance(access, Access), "an open swarm has no records"
         match record.content:
             case Ban(member, creator) if creator != access.peer:
-                log.warning("the swarm's creator has banned peer %s", peer_text(member))
+                log.warning("the swarm's creator has banned %s", self.name_of(member))
             case Admission(member) if member == access.peer:
                 log.info("this node is now a member of swarm '%s'", access.swarm)
             case Admission(member) as admission if not admission.is_creator:
-                log.info("peer %s has joined the swarm", peer_text(member))
+                log.info("a new member has the peer id %s", peer_text(member))
         access.recorded(record)
 
     def _try_blobs(self, change: Callable[[], None]) -> bool:
@@ -355,6 +358,13 @@ class CoreDriver:
         if self._parts is None:
             raise RuntimeError("this node isn't running")
         return self._parts.core.status(time.monotonic())
+
+    def name_of(self, peer: PeerId) -> str:
+        """Return a member's name, or the end of its peer id until that name has arrived."""
+        peer_id = peer_text(peer)
+        members = members_of(self.snapshot()) if self._parts is not None else ()
+        name = next((member.name for member in members if member.id == peer_id), "")
+        return quote(display_name(name, peer))
 
     def needs_peers(self) -> bool:
         """Return True if the core lacks active peers. Raises `RuntimeError` if there is no core."""

@@ -21,14 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from p2pnode.config.config import CUSTOM_LOOP, Config
-from p2pnode.errors import (
-    ConfigError,
-    ErrorCode,
-    NodeStartedByImport,
-    NotRunning,
-    P2PNodeError,
-    with_hints,
-)
+from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning, P2PNodeError
 from p2pnode.ipc.errors import TrainerError, log_level_for
 from p2pnode.ipc.messages import DescribeLackOfProgress, Predict, ReadWeights, TrainerSettings
 from p2pnode.network.access.admin import AccessAdmin
@@ -521,8 +514,9 @@ class Node:
             await self._save_final_model(parts)
         except (P2PNodeError, OSError, sqlite3.Error) as error:
             self._failure = P2PNodeError(
-                f"the run has ended, but its final model could not be saved: {error}; start again "
-                "once that is fixed, or get the model from another member",
+                f"the run has ended, but its final model could not be saved: {error}",
+                "start again once that is fixed",
+                "get the model from another member",
                 code=ErrorCode.NO_FINAL_MODEL,
             )
         self._has_final_model = self._failure is None
@@ -674,15 +668,16 @@ class Node:
             return []
         if attempts.waiting is not None:
             raise ConfigError(
-                "no run has begun, because this member is still alone; to train alone, start it "
-                "again with min_members=1",
+                "no run has begun, because this member is still alone",
+                "to train alone, start it again with min_members=1",
                 code=ErrorCode.INVALID_REQUEST,
             )
         progress = collect_progress(self._running.core.status(time.monotonic()), self.peer_id)
         names = [printable(member.name) for member in progress.members if member.wait]
         if not names and progress.present >= progress.quorum:
             raise ConfigError(
-                "this member is not waiting for anybody; `p2pnode status` shows when it does",
+                "this member is not waiting for anybody",
+                "`p2pnode status` shows when it does",
                 code=ErrorCode.INVALID_REQUEST,
             )
         self._driver.post_event(Proceed())
@@ -741,23 +736,20 @@ class Node:
         parts = self._running
         if self._pace.longest_plan:
             raise ConfigError(
-                with_hints(
-                    "this run is planned, so it ends with its members' plans",
-                    "to stop one node, run `p2pnode stop`",
-                ),
+                "this run is planned, so it ends with its members' plans",
+                "to stop one node, run `p2pnode stop`",
                 code=ErrorCode.INVALID_REQUEST,
             )
         if parts.access.roster.creator is None:
             raise ConfigError(
-                with_hints(
-                    "an open swarm has no creator who could end its run",
-                    "run `p2pnode stop` on each node",
-                ),
+                "an open swarm has no creator who could end its run",
+                "run `p2pnode stop` on each node",
                 code=ErrorCode.CREATOR_ONLY,
             )
         if parts.access.roster.creator != parts.identity.peer:
             raise ConfigError(
-                "only the swarm's creator can end a run for all members; run this on its node",
+                "only the swarm's creator can end a run for all members",
+                "run this on its node",
                 code=ErrorCode.CREATOR_ONLY,
             )
         if not self._pace.has_end:
@@ -891,7 +883,8 @@ class Node:
         parts = self._running
         if self._task == CUSTOM_LOOP:
             raise ConfigError(
-                "a custom training loop holds its own weights; use Swarm.shared",
+                "a custom training loop holds its own weights",
+                "use Swarm.shared",
                 code=ErrorCode.INVALID_REQUEST,
             )
         await parts.jobs.progress.version.wait_beyond(newer_than)
@@ -949,7 +942,8 @@ class Node:
             await asyncio.to_thread(checkpoints.export, parts.run.directory, Path(path))
         except (OSError, ValueError) as error:
             raise ConfigError(
-                f"the model can't be written to {path} ({error}); {trouble}",
+                f"the model can't be written to {path} ({error})",
+                trouble,
                 code=ErrorCode.UNWRITABLE_FILE,
                 subject=str(path),
             ) from None
@@ -1020,8 +1014,8 @@ class Node:
 def already_started() -> ConfigError:
     """Return the error for a second call of `start`."""
     return ConfigError(
-        "a node can be started only once, either by start() or by `with`; to restart it, create a "
-        "new node with the same config",
+        "a node can be started only once, either by start() or by `with`",
+        "to restart it, create a new node with the same config",
         code=ErrorCode.MISPLACED_CALL,
         subject="start",
     )
@@ -1030,10 +1024,14 @@ def already_started() -> ConfigError:
 def not_running(state: NodeState) -> NotRunning:
     """Return the error for a call that a node in `state` has refused."""
     if state in (NodeState.NEW, NodeState.STARTING):
-        return NotRunning("the node has not started yet; wait for start() to return, or use `with`")
+        return NotRunning(
+            "the node has not started yet", "wait for start() to return", "use `with`"
+        )
     if state is NodeState.RUNNING:
         return NotRunning("the node has no model yet, because its swarm is collecting statistics")
-    return NotRunning("the node has stopped; create a new node with the same config, and start it")
+    return NotRunning(
+        "the node has stopped", "create a new node with the same config, and start it"
+    )
 
 
 def setup_mismatch(
@@ -1041,12 +1039,10 @@ def setup_mismatch(
 ) -> ConfigError:
     """Return the error for a `SetupChecked` with a difference."""
     return ConfigError(
-        with_hints(
-            f"this member's {difference}, and such a difference can ruin the shared model",
-            repair,
-            f"if the run's value is wrong, correct that, and have all members {NEW_RUN_HINT}",
-            f"if the difference is intended, {opt_out}",
-        ),
+        f"this member's {difference}, and such a difference can ruin the shared model",
+        repair,
+        f"if the run's value is wrong, correct that, and have all members {NEW_RUN_HINT}",
+        f"if the difference is intended, {opt_out}",
         code=ErrorCode.SETUP_MISMATCH,
         subject="sparse.check_setup",
     )

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from logging import DEBUG, INFO, WARNING
 
+from p2pnode.errors import with_hints
 from p2pnode.network.fault_log import peer_fault
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
-from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.quoting import quote
 
 peers_log = logging.getLogger("p2pnode.peers")
@@ -17,23 +19,23 @@ adoption_log = logging.getLogger("p2pnode.adoption")
 LINES = {
     ReportKind.BANNED: (DEBUG, "%(text)s"),
     ReportKind.REFUSED: (DEBUG, "%(text)s"),
-    ReportKind.JOINED: (INFO, "peer %(peer)s joined at %(address)s"),
+    ReportKind.JOINED: (INFO, "connected to %(peer)s at %(address)s"),
     ReportKind.OTHER_CLASSES: (
         WARNING,
-        "peer %(peer)s %(text)s; check that each label means the same on both nodes",
+        with_hints("%(peer)s %(text)s", "check that each label means the same on both nodes"),
     ),
-    ReportKind.LEFT: (INFO, "peer %(peer)s left: %(text)s"),
+    ReportKind.LEFT: (INFO, "disconnected from %(peer)s: %(text)s"),
     ReportKind.OUTDATED: (
         WARNING,
-        "peer %(peer)s reports that %(text)s: its clock went back, or another machine has its "
+        "%(peer)s reports that %(text)s: its clock went back, or another machine has its "
         "identity; its models get higher numbers",
     ),
     ReportKind.MERGED: (DEBUG, "merged with %(text)s"),
     ReportKind.DIVERGED: (
         INFO,
-        "the model differs from that of peer %(peer)s after the same updates: %(text)s",
+        "the model differs from that of %(peer)s after the same updates: %(text)s",
     ),
-    ReportKind.HARMFUL: (DEBUG, "%(text)s: peer %(peer)s"),
+    ReportKind.HARMFUL: (DEBUG, "%(text)s: %(peer)s"),
     ReportKind.MERGE_REFUSED: (INFO, "merge refused: %(text)s; models from %(authors)s"),
     ReportKind.TRANSFER_FAILED: (INFO, "transfer failed: %(text)s"),
 }
@@ -46,16 +48,19 @@ CHECKPOINT_LEVELS = {
 }
 
 
-def log_report(report: fx.Report, address: str) -> None:
+def log_report(report: fx.Report, address: str, name_of: Callable[[PeerId], str]) -> None:
     """Log a report. Peers' faults are rate-limited, and their text is quoted."""
-    peer = peer_text(report.peer) if report.peer is not None else "-"
     if report.kind is ReportKind.PEER_FAULT:
+        peer = peer_text(report.peer) if report.peer is not None else "-"
         peer_fault(peer, address, report.text, report.penalty)
     elif report.kind in CHECKPOINT_LEVELS:
         adoption_log.log(CHECKPOINT_LEVELS[report.kind], "%s", report.text)
     elif report.kind in LINES:
-        authors = ", ".join(map(peer_text, report.authors))
         level, template = LINES[report.kind]
+        if not peers_log.isEnabledFor(level):  # Finding a name takes a while.
+            return
+        peer = name_of(report.peer) if report.peer is not None else "-"
+        authors = ", ".join(map(name_of, report.authors))
         peers_log.log(
             level,
             template,

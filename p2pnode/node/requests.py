@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import find_invitations
-from p2pnode.errors import ConfigError, ControlError, ErrorCode, redact
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, redact, with_hints
 from p2pnode.ipc.errors import TrainerError, last_line
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.status.node import NodeState, NodeStatus
@@ -64,7 +64,8 @@ async def handle_request(
         case {"do": "stop"}:
             if stop is None:
                 raise ControlError(
-                    f"this node runs inside a program, process {os.getpid()}; stop that program",
+                    f"this node runs inside a program, process {os.getpid()}",
+                    "stop that program",
                     code=ErrorCode.INVALID_REQUEST,
                 )
             stop()
@@ -79,7 +80,7 @@ async def handle_request(
         case {"do": "proceed"} if _is_choosing_run(node):
             return {"without": node.proceed(), "resumes": True}
         case _ if node.state is not NodeState.RUNNING:
-            message = f"the node is {node.state}; try again in a moment"
+            message = with_hints(f"the node is {node.state}", "try again in a moment")
             raise ControlError(message, code=ErrorCode.NODE_NOT_READY)
         case {"do": "export", "path": str(path)}:
             return await _export(node, Path(path))
@@ -128,7 +129,8 @@ def _is_choosing_run(node: ControlledNode) -> bool:
 async def _export(node: ControlledNode, path: Path) -> dict[str, Any]:
     if not path.is_absolute():
         raise ConfigError(
-            f"'{path}' is a relative path; use an absolute path",
+            f"'{path}' is a relative path",
+            "use an absolute path",
             code=ErrorCode.INVALID_REQUEST,
             subject="path",
         )

@@ -142,7 +142,8 @@ def _find_schema(metadata: Mapping[str, Any]) -> Mapping[str, Any]:
     schema = metadata.get(SCHEMA_KEY)
     if not isinstance(schema, Mapping):
         raise ConfigError(
-            "this run was not started by `p2pnode train`; use the command that you were sent",
+            "this run was not started by `p2pnode train`",
+            "use the command that you were sent",
             code=ErrorCode.METADATA_MISMATCH,
             subject=SCHEMA_KEY,
         )

@@ -289,8 +289,8 @@ def parse_label(value: object) -> Column:
 def invalid_description(reason: str) -> ConfigError:
     """Return the error for a malformed schema or description."""
     return ConfigError(
-        f"the description of the model's inputs is invalid: {reason}; use the same version of "
-        "p2pnode as the swarm's creator",
+        f"the description of the model's inputs is invalid: {reason}",
+        "use the same version of p2pnode as the swarm's creator",
         code=ErrorCode.INVALID_DESCRIPTION,
     )
 

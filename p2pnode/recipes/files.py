@@ -18,7 +18,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from p2pnode.errors import ConfigError, ErrorCode, did_you_mean, first_line
+from p2pnode.errors import ConfigError, ErrorCode, did_you_mean, first_line, with_hints
 from p2pnode.recipes.text_files import LineError, decode_text, split_csv
 
 MISSING = ("", "?", ".", "na", "n/a", "#n/a", "<na>", "nan", "null", "\\n")
@@ -107,7 +107,8 @@ class Table:
         if others and not hint:
             hint = f" (it has {'other columns: ' if any(wanted) else ''}{quote_all(others)})"
         raise ConfigError(
-            f"{self.name} has no column {quote_all(missing)}{hint}; {remedy}",
+            f"{self.name} has no column {quote_all(missing)}{hint}",
+            remedy,
             code=ErrorCode.INVALID_TABLE,
             subject=missing[0],
         )
@@ -200,7 +201,7 @@ class Table:
     ) -> ConfigError:
         """Return the error for `describe_cells`."""
         problem = self.describe_cells(column, is_invalid, expected)
-        message = f"{problem}; correct the cell or leave it empty"
+        message = with_hints(problem, "correct the cell or leave it empty")
         return ConfigError(message, code=ErrorCode.INVALID_TABLE, subject=column)
 
     def describe_guesses(self) -> list[str]:
@@ -253,7 +254,8 @@ def read_table(path: Path) -> Table:
         content = path.read_bytes()
     except OSError as error:
         raise ConfigError(
-            f"cannot read {path}: {error.strerror}; name a CSV or Parquet file",
+            f"cannot read {path}: {error.strerror}",
+            "name a CSV or Parquet file",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None
@@ -277,9 +279,9 @@ def quote_all(names: list[str], limit: int = 8) -> str:
     return ", ".join(repr(name[:60]) for name in names[:limit]) + more
 
 
-def invalid_table(name: str, message: str) -> ConfigError:
+def invalid_table(name: str, message: str, *hints: str) -> ConfigError:
     """Return the error for a file that is malformed as a whole."""
-    return ConfigError(message, code=ErrorCode.INVALID_TABLE, subject=name)
+    return ConfigError(message, *hints, code=ErrorCode.INVALID_TABLE, subject=name)
 
 
 def _comma_votes(text: Any) -> int:
@@ -293,7 +295,9 @@ def _read_parquet(content: bytes, name: str) -> Table:
     try:
         source = pq.ParquetFile(pa.BufferReader(content)).read()
     except (pa.ArrowException, OSError) as error:
-        message = f"{name} is not a valid Parquet file ({first_line(error)}); export it again"
+        message = with_hints(
+            f"{name} is not a valid Parquet file ({first_line(error)})", "export it again"
+        )
         raise invalid_table(name, message) from None
     header = []
     columns = []
@@ -311,7 +315,9 @@ def _read_parquet(content: bytes, name: str) -> Table:
 def _read_csv(content: bytes, name: str) -> Table:
     for signature, format_name in _OTHER_FORMATS.items():
         if content.startswith(signature):
-            raise invalid_table(name, f"{name} is {format_name}; save the table as CSV or Parquet")
+            raise invalid_table(
+                name, f"{name} is {format_name}", "save the table as CSV or Parquet"
+            )
     try:
         text, notices = decode_text(content, name)
         delimiter, rows = split_csv(unicodedata.normalize("NFC", text))
@@ -324,8 +330,8 @@ def _read_csv(content: bytes, name: str) -> Table:
     if _looks_like_data(header):
         raise invalid_table(
             name,
-            f"{name}, line {header_line}: expected column names, found numbers; add a first line "
-            "that names the columns",
+            f"{name}, line {header_line}: expected column names, found numbers",
+            "add a first line that names the columns",
         )
     for line, row in rows.items():
         if len(row) != len(header):
@@ -337,7 +343,8 @@ def _read_csv(content: bytes, name: str) -> Table:
             raise invalid_table(
                 name,
                 f"{name}, line {line}: found {len(row)} cells, but the header in line "
-                f"{header_line} has {len(header)}; {remedy}",
+                f"{header_line} has {len(header)}",
+                remedy,
             )
     cells = pd.DataFrame(list(rows.values()), index=list(rows), dtype=object)
     table = Table(name, _clean(cells, header, name), delimiter)
@@ -365,7 +372,7 @@ def _clean(cells: Any, header: list[str], name: str) -> Any:
         # pandas gives this name to a column without one, which is usually its own index.
         column = " ".join(written.split()) or f"Unnamed: {position}"
         if column.lower() in seen:
-            message = f"{name} has two columns named {column!r}; rename or remove one"
+            message = with_hints(f"{name} has two columns named {column!r}", "rename or remove one")
             raise invalid_table(name, message)
         seen.add(column.lower())
         columns[column] = cells[position].astype("string[pyarrow]").str.strip()

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
+from p2pnode.errors import ConfigError, ErrorCode, did_you_mean, with_hints
 from p2pnode.ipc.statistics import COUNT_MIN
 from p2pnode.recipes.columns import (
     CATEGORIES_MAX,
@@ -178,7 +178,8 @@ class TableReader:
                 raise invalid_table(
                     table.name,
                     f"{table.name}: the column name {name[:60]!r} is longer than {NAME_BYTES_MAX} "
-                    "bytes or has invisible characters; rename it",
+                    "bytes or has invisible characters",
+                    "rename it",
                 )
         return tuple(columns)
 
@@ -315,7 +316,9 @@ class LocalTable:
         if refused := [name for name, doubt in doubts.items() if doubt.is_near_certain]:
             flags = " ".join(f"--accept-units {name!r}" for name in refused)
             raise ConfigError(
-                f"{problem}; convert the values, or pass {flags} if the difference is real",
+                problem,
+                "convert the values",
+                f"pass {flags} if the difference is real",
                 code=ErrorCode.DIFFERENT_UNITS,
                 subject=refused[0],
             )
@@ -361,7 +364,8 @@ class LocalTable:
         count = is_unknown.sum()
         rows = f"the {count:,} rows with other classes" if count > 1 else "the row"
         return ConfigError(
-            f"{self._describe_unknown_class(label, is_unknown)}; correct or remove {rows}",
+            self._describe_unknown_class(label, is_unknown),
+            f"correct or remove {rows}",
             code=ErrorCode.INVALID_TABLE,
             subject=self._table.categories(label.name)[is_unknown.argmax()],
         )
@@ -390,9 +394,10 @@ def describe(
     label = _pool(given.label, sums, count, limit=CLASSES_MAX)
     if label is None or (isinstance(label, CategoricalColumn) and len(label.categories) < 2):
         raise ConfigError(
-            f"the label {given.label.name!r} has too few values: a member needs {COUNT_MIN} "
-            "rows for a class to count, and there must be two classes; check --label "
-            "and --task, or wait for more members",
+            f"the label {given.label.name!r} has too few values: a member needs {COUNT_MIN} rows "
+            "for a class to count, and there must be two classes",
+            "check --label and --task",
+            "wait for more members",
             code=ErrorCode.INVALID_TABLE,
             subject=given.label.name,
         )
@@ -401,7 +406,9 @@ def describe(
     pooled = [_pool(column, sums, count, limit=limit) for column in given.columns]
     columns = tuple(column for column in pooled if column)
     if not columns:
-        message = f"no input column has {COUNT_MIN} usable values at any member; add more rows"
+        message = with_hints(
+            f"no input column has {COUNT_MIN} usable values at any member", "add more rows"
+        )
         raise ConfigError(message, code=ErrorCode.INVALID_TABLE)
     training_rows = round((1 - VALIDATION_FRACTION) * count)
     return TableDescription(label, columns, min(max(training_rows, 1), ROWS_MAX))
@@ -412,7 +419,8 @@ def _check_class_names(table: Table, label: str) -> None:
         if not is_name(value):
             raise ConfigError(
                 f"{table.locate(row)}: the class {quote_all([value])} in column {label!r} is "
-                f"longer than {NAME_BYTES_MAX} bytes or has invisible characters; rename it",
+                f"longer than {NAME_BYTES_MAX} bytes or has invisible characters",
+                "rename it",
                 code=ErrorCode.INVALID_TABLE,
                 subject=label,
             )
@@ -443,7 +451,9 @@ def _hold_out(table: Table, schema: TableSchema, *, seed: int) -> Any:
     rows = ["\t".join(cells) for cells in zip(*columns, strict=True)]
     is_held_out = np.array(hash_ranks(rows, labels, seed=seed)) < VALIDATION_FRACTION
     if is_held_out.all():
-        message = f"{table.name} has too few different rows: all are held out; add rows"
+        message = with_hints(
+            f"{table.name} has too few different rows: all are held out", "add rows"
+        )
         raise invalid_table(table.name, message)
     return is_held_out
 

@@ -28,8 +28,8 @@ def read_manifest(directory: Path) -> dict[str, Any]:
         return dict(json.loads((directory / MANIFEST_FILE).read_bytes()))
     except (OSError, ValueError, TypeError, RecursionError) as error:
         raise ConfigError(
-            f"{directory} has no usable {MANIFEST_FILE} ({first_line(error)}); name the directory "
-            "that `p2pnode train` wrote",
+            f"{directory} has no usable {MANIFEST_FILE} ({first_line(error)})",
+            "name the directory that `p2pnode train` wrote",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(directory),
         ) from None

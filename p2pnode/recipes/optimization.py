@@ -140,7 +140,7 @@ def fine_tune(
 
 def _diverged(symptom: str) -> ConfigError:
     return ConfigError(
-        f"training has diverged: {symptom}; check the members' data for extreme values, and start "
-        "over with another --run",
+        f"training has diverged: {symptom}",
+        "check the members' data for extreme values, and start over with another --run",
         code=ErrorCode.TASK_DATA_MISMATCH,
     )

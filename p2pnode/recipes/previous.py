@@ -43,7 +43,8 @@ def keep_previous(out: Path, files: Iterable[str]) -> None:
                 write_atomically(directory / name, (out / name).read_bytes())
     except OSError as error:
         raise ConfigError(
-            f"cannot keep the previous model in {directory}: {error.strerror}; free some space",
+            f"cannot keep the previous model in {directory}: {error.strerror}",
+            "free some space",
             code=ErrorCode.UNWRITABLE_FILE,
             subject=str(directory),
         ) from None

@@ -116,8 +116,9 @@ def write_result(
         write_manifest(out, {**details, "weights_sha256": weights_digest})
     except OSError as error:
         raise ConfigError(
-            f"cannot write the model to {out}: {error.strerror}; free some space, or use another "
-            "--out",
+            f"cannot write the model to {out}: {error.strerror}",
+            "free some space",
+            "use another --out",
             code=ErrorCode.UNWRITABLE_FILE,
             subject=str(out),
         ) from None
@@ -160,7 +161,8 @@ def _encode(model: nn.Module) -> bytes:
 
 def _no_model(directory: Path, reason: str) -> ConfigError:
     return ConfigError(
-        f"{directory} has no usable model ({reason}); run `p2pnode train` again",
+        f"{directory} has no usable model ({reason})",
+        "run `p2pnode train` again",
         code=ErrorCode.UNREADABLE_FILE,
         subject=str(directory),
     )

@@ -18,8 +18,8 @@ try:
     import lightgbm
 except OSError as error:
     raise ConfigError(
-        f"LightGBM can't be loaded ({first_line(error)}); install OpenMP, on macOS with "
-        "`brew install libomp`",
+        f"LightGBM can't be loaded ({first_line(error)})",
+        "install OpenMP, on macOS with `brew install libomp`",
         code=ErrorCode.MISSING_PACKAGE,
         subject="lightgbm",
     ) from None

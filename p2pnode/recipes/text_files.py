@@ -14,6 +14,8 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
 
+from p2pnode.errors import with_hints
+
 DELIMITERS = "\t;,|"  # If several are rated equally, the first wins.
 
 _DELIMITER_LINE = re.compile(r'sep=([^\n" ])(?=\n)')  # Excel's convention.
@@ -59,7 +61,7 @@ def decode_text(content: bytes, name: str) -> tuple[str, list[str]]:
         )
     if "\0" in text:
         line = text.count("\n", 0, text.index("\0")) + 1
-        raise LineError(line, "this is not a text file; save it in UTF-8")
+        raise LineError(line, with_hints("this is not a text file", "save it in UTF-8"))
     return re.sub(r"\r\n?", "\n", text), warnings
 
 
@@ -108,6 +110,8 @@ def _rows(text: str, delimiter: str, *, strict: bool) -> Iterator[tuple[int, lis
     except csv.Error as error:
         raise LineError(
             line,
-            f"a quoted value doesn't end properly ({error}); close the quote, and write a quote "
-            'inside a value as ""',
+            with_hints(
+                f"a quoted value doesn't end properly ({error})",
+                'close the quote, and write a quote inside a value as ""',
+            ),
         ) from None

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from p2pnode.config.config import command
-from p2pnode.config.public_network import BLOCKED_REMEDY, HOLE_PUNCH_REMEDY
+from p2pnode.config.public_network import BLOCKED_HINT, HOLE_PUNCH_HINTS
 from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
 from p2pnode.config.units import format_size
 from p2pnode.errors import redact
@@ -23,7 +23,6 @@ from p2pnode.status.holdup import HoldupCause
 from p2pnode.status.link_failures import LinkFailure
 from p2pnode.status.network import JoinStatus, NatMapping, NatStatus, ReachabilityState, UpnpState
 from p2pnode.status.node import (
-    AbsentMember,
     DataCapState,
     NodeStatus,
     PrivacyState,
@@ -32,7 +31,7 @@ from p2pnode.status.node import (
     TrainerState,
     describe_visitors,
 )
-from p2pnode.status.reach import describe_limit, guest_remedy, list_endpoints
+from p2pnode.status.reach import describe_limit, guest_hints, list_endpoints
 from p2pnode.storage.directory import NEW_RUN_HINT, SAME_RUN_HINT
 
 # How long a node may have no peers before that is reported. A node that is joining a swarm knows a
@@ -82,11 +81,11 @@ def derive_alerts(status: NodeStatus) -> tuple[Alert, ...]:
 
 
 def _alert(
-    code: AlertCode, severity: Severity, message: str, *, remedy: str, subject: str | None = None
+    code: AlertCode, severity: Severity, message: str, *hints: str, subject: str | None = None
 ) -> Alert:
     # Messages quote errors and peers, so they could contain an invitation.
     return Alert(
-        code=code, severity=severity, message=redact(message), remedy=remedy, subject=subject
+        code=code, severity=severity, message=redact(message), hints=hints, subject=subject
     )
 
 
@@ -97,26 +96,25 @@ def _training_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.TRAINER_FAILING,
             Severity.ERROR,
             f"training keeps failing: {trainer.failure}",
-            remedy="see the node's log for details, fix the cause, and restart the node if needed",
+            "fix the cause, which the node's log has in full",
+            "restart the node if the failures go on",
         )
     elif trainer.restarts:
         yield _alert(
             AlertCode.TRAINER_RESTARTED,
             Severity.WARNING,
             f"restarts of the training process: {trainer.restarts}",
-            remedy="see the node's log for the reason",
+            "see the node's log for the reason",
         )
     if status.data_problem:
-        yield _alert(
-            AlertCode.BAD_DATA, Severity.WARNING, status.data_problem, remedy="correct the data"
-        )
+        yield _alert(AlertCode.BAD_DATA, Severity.WARNING, status.data_problem, "correct the data")
 
 
 def _privacy_alerts(status: NodeStatus) -> Iterator[Alert]:
     privacy = status.privacy
     if privacy is not None and privacy.state is PrivacyState.SPENT:
         cause = "the privacy budget is spent"
-        remedy = "to continue, raise epsilon and steps in `private` above the total of all runs"
+        hint = "to continue, raise epsilon and steps in `private` above the total of all runs"
         figures = privacy.text
         if privacy.steps_max is None:
             figures += ", including steps of your loop beyond the limit, which were not sent"
@@ -124,7 +122,7 @@ def _privacy_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.PRIVACY_BUDGET_SPENT,
             Severity.WARNING,
             f"{cause}, so this node receives updates but sends none ({figures})",
-            remedy=remedy,
+            hint,
         )
 
 
@@ -134,7 +132,8 @@ def _machine_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.STORAGE_FAILING,
             Severity.ERROR,
             f"{_STORAGE_NAMES[part]} can't be written ({failure})",
-            remedy="free disk space or fix the directory's permissions",
+            "free disk space",
+            "check the directory's permissions",
             subject=part.value,
         )
     for sink in status.metrics:
@@ -143,7 +142,7 @@ def _machine_alerts(status: NodeStatus) -> Iterator[Alert]:
                 AlertCode.SINK_FAILING,
                 Severity.WARNING,
                 f"metrics don't reach '{sink.sink}' ({sink.error})",
-                remedy="check the `metrics` setting",
+                "check the `metrics` setting",
                 subject=sink.sink,
             )
     if status.errors:
@@ -151,7 +150,7 @@ def _machine_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.INTERNAL_ERRORS,
             Severity.WARNING,
             f"internal errors since the start: {status.errors}",
-            remedy="please report the tracebacks in the node's log",
+            "report the tracebacks in the node's log",
         )
 
 
@@ -163,14 +162,14 @@ def _limit_alerts(status: NodeStatus) -> Iterator[Alert]:
         if cap.state is DataCapState.NO_MODELS:
             code = AlertCode.DATA_CAP_LOW
             message = f"today's data cap is nearly used up: no models until {cap.until}"
-        yield _alert(code, Severity.WARNING, message, remedy="wait, or raise the data cap")
+        yield _alert(code, Severity.WARNING, message, "to go on today, raise data_cap")
     elif cap is not None and status.ledger and status.ledger.planned_bytes > cap.limit - cap.used:
         yield _alert(
             AlertCode.DATA_CAP_BELOW_PLAN,
             Severity.WARNING,
             f"the rest of the plan needs at least {format_size(status.ledger.planned_bytes)} of "
             f"traffic, and {format_size(cap.limit - cap.used)} of today's data cap is left",
-            remedy="raise the data cap, or this member is absent whenever it is used up",
+            "raise data_cap, because this member is absent whenever that is used up",
         )
     active = status.active
     if active is not None and active.idle:
@@ -178,20 +177,18 @@ def _limit_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.OUTSIDE_ACTIVE_HOURS,
             Severity.INFO,
             f"this node is idle until {active.until}, outside its active hours ({active.hours})",
-            remedy="wait, or change the `active` setting and restart the node",
+            "to train now, change the `active` setting and restart the node",
         )
 
 
 def _model_alerts(status: NodeStatus) -> Iterator[Alert]:
-    names = {member.id: member.name for member in status.members}
     for peer_id, difference in status.model_differences.items():
-        name = quote(names.get(peer_id, peer_id))
+        name = _name_of(peer_id, status)
         yield _alert(
             AlertCode.MODEL_DIFFERS,
             Severity.WARNING,
             f"the model of {name} gives different outputs for the same weights: {difference}",
-            remedy="build the model in the same way on all members, or the shared weights will "
-            "fit none of them well",
+            "build the model in the same way on all members",
             subject=peer_id,
         )
 
@@ -201,30 +198,42 @@ def _mistake_alerts(status: NodeStatus) -> Iterator[Alert]:
         yield _alert(
             AlertCode.ROUNDS_DROPPED,
             Severity.WARNING,
-            "this node's steps have become far longer than before, and than its peers' steps, so "
-            f"it has dropped its last {status.strides.consecutive_drops} rounds",
-            remedy="check its data and its learning rate; if the change is right, run "
-            f"{command('accept', Path(status.data_dir))}",
+            f"this node has dropped its last {status.strides.consecutive_drops} rounds, because "
+            "its steps have become far longer than before",
+            "check its data and its learning rate",
+            f"if the change is right, run {command('accept', Path(status.data_dir))}",
         )
     for member in status.refused_members:
         yield _alert(
             AlertCode.MEMBER_REFUSED,
             Severity.WARNING,
             f"{member.name} was refused, because its {member.difference}",
-            remedy="that member can correct its value and join again; if the run's value is the "
-            f"wrong one, correct that, and have all members {NEW_RUN_HINT}",
+            f"have {member.name} correct that value and join again",
+            f"if the run's value is the wrong one, correct it, and have all {NEW_RUN_HINT}",
             subject=member.id,
         )
 
 
+def _name_of(peer_id: str, status: NodeStatus) -> str:
+    """Return a member's name, or its peer id while that name is unknown or ambiguous."""
+    names = {member.id: member.name for member in status.members}
+    name = names.get(peer_id)
+    return quote(name) if name and list(names.values()).count(name) == 1 else peer_id
+
+
+def _hints_for_bad_peer(peer_id: str, status: NodeStatus) -> tuple[str, str]:
+    # A name could change before the command runs.
+    ban = command(f"peers ban {peer_id}", Path(status.data_dir))
+    return _COMPARE_DATA, f"to remove that member, have the swarm's creator run {ban}"
+
+
 def _member_alerts(status: NodeStatus) -> Iterator[Alert]:
     for peer in status.harmful:
-        ban = command(f"peers ban {peer}", Path(status.data_dir))
         yield _alert(
             AlertCode.HARMFUL_PEER,
             Severity.WARNING,
-            f"merges are refused because of the models of {peer}",
-            remedy=f"{_COMPARE_DATA}, or have the swarm's creator run {ban}",
+            f"merges are refused because of the models of {_name_of(peer, status)}",
+            *_hints_for_bad_peer(peer, status),
             subject=peer,
         )
     for reason, times in sorted(status.faults.items(), key=lambda item: (-item[1], item[0])):
@@ -232,7 +241,7 @@ def _member_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.PEER_FAULTS,
             Severity.WARNING,
             f"peers violated the protocol ({times}×): {reason}",
-            remedy="update the peers that the node's log names",
+            "update the peers that the node's log names",
             subject=reason,
         )
 
@@ -247,51 +256,53 @@ def _plan_alerts(status: NodeStatus) -> Iterator[Alert]:
     longest = max(plans.values())
     if longest <= PLAN_RATIO_MAX * shortest:
         return
-    remedy = f"next time, keep {own:,} steps here, and have the other sites plan as many"
+    hints = [f"next time, keep {own:,} steps here, and have the other sites plan as many"]
     if own < longest:
-        remedy = f"next time, plan {longest:,} steps here instead of {own:,}, by repeating the data"
+        hints = [f"next time, plan {longest:,} steps here instead of {own:,}, by repeating data"]
     if status.is_custom_loop:
-        remedy += ", and pass the true number of samples as samples= at all sites"
+        hints.append("then pass the true number of samples as samples= at all sites")
     yield _alert(
         AlertCode.UNEQUAL_PLANS,
         Severity.INFO,
         f"the members' data differ, and their plans range from {shortest:,} to {longest:,} steps, "
         "which costs accuracy on the small sites' data",
-        remedy=remedy,
+        *hints,
     )
 
 
 def _absence_alerts(status: NodeStatus) -> Iterator[Alert]:
-    problem = "has stopped sending updates, and the members' data differ"
-    remedy = "bring the member back, or save the model now and stop training"
-    if status.progress:
-        problem = "is absent, and the run goes on without it"
-        remedy = "restart the member, which then takes part in the rest of the run"
     refused = {member.id for member in status.refused_members}  # They have their own alert.
     for member in (each for each in status.absent_members if each.id not in refused):
+        restart = f"start {member.name} again"
         if member.may_be_replaced:
             yield _alert(
                 AlertCode.MEMBER_ABSENT,
                 Severity.INFO,
                 f"going on without {member.name}, which seems to have moved to a new machine",
-                remedy=f"if it has not, {remedy}",
+                f"if it has not, {restart}",
                 subject=member.id,
             )
             continue
+        hints = [restart]
+        if member.dated_model is not None:
+            export = f"export --dated {member.dated_model} earlier.safetensors"
+            hints.append(f"for the model from before, run {command(export, Path(status.data_dir))}")
+        elif not status.progress:
+            hints.append("if it won't return, save the model now and stop training")
         yield _alert(
             AlertCode.MEMBER_ABSENT,
             Severity.WARNING,
-            f"{member.name} {problem}, so the model may forget that member's data",
-            remedy=remedy + _describe_earlier_model(member, Path(status.data_dir)),
+            f"going on without {member.name}, so the model may forget its data",
+            *hints,
             subject=member.id,
         )
-    if (holdup := status.holdup) is not None and holdup.remedy:
+    if (holdup := status.holdup) is not None and holdup.hints:
         is_routine = holdup.cause in _ROUTINE_HOLDUPS
         yield _alert(
             AlertCode.RUN_WAITING,
             Severity.INFO if is_routine else Severity.WARNING,
             holdup.message,
-            remedy=holdup.remedy,
+            *holdup.hints,
             subject=holdup.cause,
         )
 
@@ -306,17 +317,10 @@ def _offline_alerts(status: NodeStatus) -> Iterator[Alert]:
                 AlertCode.MEMBER_OFFLINE,
                 Severity.WARNING,
                 f"{quote(member.name)} is absent: no member can reach its node",
-                remedy="unless its active hours or data cap explain that, check its network, or "
-                "start it again",
+                "unless its active hours or data cap explain that, start it again",
+                "check its network",
                 subject=member.id,
             )
-
-
-def _describe_earlier_model(member: AbsentMember, directory: Path) -> str:
-    if member.dated_model is None:
-        return ""
-    export = command(f"export --dated {member.dated_model} earlier.safetensors", directory)
-    return f"; {export} writes the model from before, which may be better or worse"
 
 
 def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
@@ -328,7 +332,7 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.PUBLISHING_HELD_BACK,
             Severity.INFO,
             f"this node's updates are not being published: {ledger.held_back}",
-            remedy="check again in a few minutes",
+            "check again in a few minutes",
             subject=ledger.held_back,  # So that each change of the reason is logged.
         )
     if ledger.diverged:
@@ -336,14 +340,15 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.STATE_DIVERGED,
             Severity.ERROR,
             f"a peer computed different parameters from the same ledger ({ledger.diverged}×)",
-            remedy="test the memory of both machines (the log names the peer) and report this",
+            "test the memory of both machines (the log names the peer)",
+            "report this",
         )
     if status.mode == "sparse" and ledger.participants > SPARSE_AUTHORS_MAX:
         yield _alert(
             AlertCode.SWARM_OUTGROWN,
             Severity.INFO,
             "with this many members, `modest` mode may use less bandwidth",
-            remedy="to switch, export the model and create a new swarm in that mode",
+            "to switch, export the model and create a new swarm in that mode",
         )
 
 
@@ -358,54 +363,59 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
             Severity.WARNING,
             f"this node has been behind the swarm for {ledger.lag.since_s / 60:.0f} minutes, and "
             f"must receive well over {needed_mbit_per_s:.3g} Mbit/s to catch up",
-            remedy="wait if its link is faster; in an open-ended run, raise cycle_s on all members",
+            "wait if its link is faster",
+            "in an open-ended run, raise cycle_s on all members",
         )
     if ledger.keeps_model:
         yield _alert(
             AlertCode.MODEL_KEPT,
             Severity.WARNING if ledger.paused else Severity.INFO,
             "the shared model has become worse on local data, so this node serves an earlier one",
-            remedy=_remedy_for_kept_model(status),
+            *_hints_for_kept_model(status),
         )
     for conflict in ledger.conflicts:
         if conflict.since_s >= CONFLICT_GRACE_S:
             yield _alert(
                 AlertCode.LEDGER_CONFLICT,
                 Severity.WARNING,
-                f"this node and {conflict.peer_id} have had different shared models for "
-                f"{conflict.since_s / 60:.0f} minutes, and exchange no updates",
-                remedy="look for a slow download or a rejected checkpoint in `p2pnode status` on "
-                "both",
+                f"this node and {_name_of(conflict.peer_id, status)} have had different shared "
+                f"models for {conflict.since_s / 60:.0f} minutes, and exchange no updates",
+                "look for a slow download or a rejected checkpoint in `p2pnode status` on both",
                 subject=conflict.peer_id,
             )
     if ledger.on_probation:
-        sources = ", ".join(ledger.on_probation)
+        sources = ", ".join(_name_of(peer, status) for peer in ledger.on_probation)
         yield _alert(
             AlertCode.CHECKPOINT_ON_PROBATION,
             Severity.WARNING,
             f"the shared model adopted from {sources} is far worse on local data than the previous "
             "one",
-            remedy="it is rolled back unless training repairs it, and also by a restart",
+            "wait, because it is rolled back unless training repairs it",
+            "to roll it back now, restart this node",
             subject=",".join(ledger.on_probation),
         )
     for peer in ledger.distrusted:
-        ban = command(f"peers ban {peer}", Path(status.data_dir))
         yield _alert(
             AlertCode.CHECKPOINT_SOURCE_DISTRUSTED,
             Severity.WARNING,
-            f"the last shared model from {peer} was rejected, so its next ones are refused for now",
-            remedy=f"{_COMPARE_DATA}, or have the swarm's creator run {ban}",
+            f"the last shared model from {_name_of(peer, status)} was rejected, so its next ones "
+            "are refused for now",
+            *_hints_for_bad_peer(peer, status),
             subject=peer,
         )
 
 
-def _remedy_for_kept_model(status: NodeStatus) -> str:
+def _hints_for_kept_model(status: NodeStatus) -> tuple[str, ...]:
     if status.paused:
-        return "resume this node, so that its training repairs the shared model"
+        return ("resume this node, so that its training repairs the shared model",)
     if status.ledger is not None and not status.ledger.paused:
-        return "wait while this node trains with the others"
+        return ("wait while this node trains with the others",)
     accept = command("accept", Path(status.data_dir))
-    return f"{_COMPARE_DATA}; to serve the shared model anyway, run {accept}"
+    return (
+        _COMPARE_DATA,
+        "if another member never stops training, set on_plateau=continue here",
+        f"to serve the shared model anyway, run {accept}",
+    )
 
 
 def _run_alerts(status: NodeStatus) -> Iterator[Alert]:
@@ -414,7 +424,7 @@ def _run_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.RUN_ROLLED_BACK,
             Severity.WARNING,
             "the swarm's creator has replaced this run with one that starts from an earlier model",
-            remedy="restart this node, unless it is a daemon, which follows by itself",
+            "restart this node, unless it is a daemon, which follows by itself",
         )
     elif names := [visitor.name for visitor in status.visitors if visitor.is_split]:
         yield _alert(
@@ -422,8 +432,8 @@ def _run_alerts(status: NodeStatus) -> Iterator[Alert]:
             Severity.WARNING,
             f"this node and {list_names(names)} have started the same run separately, so they "
             "exchange no updates",
-            remedy="if one member is alone in its run, restart its script, so that it joins the "
-            "others; otherwise give all members a new run name",
+            "if one member is alone in its run, restart its script",
+            "otherwise, give all members a new run name",
         )
 
 
@@ -436,14 +446,16 @@ def no_peers_alert(status: NodeStatus) -> Alert:
             AlertCode.NO_PEERS,
             Severity.WARNING,
             f"no peer is in this run: {describe_visitors(status.visitors)}",
-            remedy=SAME_RUN_HINT,
+            SAME_RUN_HINT,
         )
-    doctor = command("doctor", Path(status.data_dir))
+    others = [member.name for member in status.members if member.id != status.peer_id]
+    invite = f"to invite one, run {command('invite', Path(status.data_dir))}"
     return _alert(
         AlertCode.NO_PEERS,
         Severity.WARNING,
         "no peer is connected",
-        remedy=f"invite a peer, or check the connections with {doctor}",
+        f"start {list_names(others)} again" if others else invite,
+        f"check the connections with {command('doctor', Path(status.data_dir))}",
     )
 
 
@@ -455,8 +467,8 @@ def _not_admitted_alert(status: NodeStatus, joining: JoinStatus) -> Alert:
         if refusal.kind in (RefusalKind.NOT_ADMITTED, RefusalKind.HANDSHAKE, RefusalKind.BANNED)
     ]
     if refusals:  # A member was reached, so the network is not the problem.
-        problems.append(f"{refusals[0].peer_id} has refused it")
-        remedy = refusals[0].reason
+        problems.append(f"{_name_of(refusals[0].peer_id, status)} has refused it")
+        hints: tuple[str, ...] = (refusals[0].reason,)
     else:
         if joining.failed:
             problems.append(f"dialing {list_endpoints(joining.failed)} failed ({joining.error})")
@@ -464,13 +476,13 @@ def _not_admitted_alert(status: NodeStatus, joining: JoinStatus) -> Alert:
             problems.append(f"no response yet from {list_endpoints(joining.pending)}")
         problems += filter(None, [describe_limit(joining.reach)])
         nat = status.nat or NatStatus()
-        remedy = guest_remedy(joining.reach, uses_public_network=nat.public_network is not None)
+        hints = guest_hints(joining.reach, uses_public_network=nat.public_network is not None)
         if nat.hole_punch_failed or joining.error == LinkFailure.HOLE_PUNCH_FAILED:
-            remedy = HOLE_PUNCH_REMEDY
+            hints = HOLE_PUNCH_HINTS
     message = "no member has admitted this node yet, so it trains alone"
     if problems:
         message += f": {', and '.join(problems)}"
-    return _alert(AlertCode.NOT_ADMITTED, Severity.WARNING, message, remedy=remedy)
+    return _alert(AlertCode.NOT_ADMITTED, Severity.WARNING, message, *hints)
 
 
 def _is_overdue(status: NodeStatus) -> bool:
@@ -487,17 +499,18 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.DUPLICATE_IDENTITY,
             Severity.ERROR,
             f"another running node had this node's identity {status.identity_in_use_s:.0f} s ago",
-            remedy="if the data directory was copied, start one of them with a new data directory",
+            "if the data directory was copied, start one of them with a new data directory",
         )
     for refusal in status.refusals:
-        problem = f"a link to {refusal.peer_id} failed: {refusal.reason}"
-        remedy = "check that both nodes have the same swarm, model and version"
+        name = _name_of(refusal.peer_id, status)
+        problem = f"a link to {name} failed: {refusal.reason}"
+        hint = "check that both nodes have the same swarm, model and version"
         if refusal.kind is RefusalKind.BANNED:
-            problem = f"{refusal.peer_id} reports that this node is banned from the swarm"
-            remedy = "to return, ask for a new invitation, and join from a new data directory"
+            problem = f"{name} reports that this node is banned from the swarm"
+            hint = "to return, ask for a new invitation, and join from a new data directory"
         if refusal.kind is RefusalKind.REPLACED:
             invite = command("invite", Path(status.data_dir))
-            remedy = (
+            hint = (
                 f"if that member has lost its data directory, run {invite} here and start it with "
                 "that invitation, even if it created the swarm"
             )
@@ -505,7 +518,7 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.LINK_REFUSED,
             Severity.INFO if status.peers else Severity.WARNING,
             problem,
-            remedy=remedy,
+            hint,
             subject=refusal.peer_id,
         )
     is_split = any(visitor.is_split for visitor in status.visitors)  # That has its own alert.
@@ -517,7 +530,7 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
                 AlertCode.DISCOVERY_FAILING,
                 Severity.INFO,
                 f"discovery by {source.source} fails ({source.error})",
-                remedy="it is retried, and the other sources still work",
+                "it is retried, and the other sources still work",
                 subject=source.source,
             )
 
@@ -530,8 +543,8 @@ def _public_network_alerts(status: NodeStatus, nat: NatStatus) -> Iterator[Alert
         yield _alert(
             AlertCode.HOLE_PUNCH_FAILED,
             Severity.WARNING,
-            f"hole punching to {peer} failed, and a public relay can't carry a link: {cause}",
-            remedy=HOLE_PUNCH_REMEDY,
+            f"hole punching to {_name_of(peer, status)} failed, because {cause}",
+            *HOLE_PUNCH_HINTS,
             subject=peer,
         )
     public = nat.public_network
@@ -540,7 +553,7 @@ def _public_network_alerts(status: NodeStatus, nat: NatStatus) -> Iterator[Alert
             AlertCode.PUBLIC_NETWORK_FAILING,
             Severity.WARNING,
             public.error or "no server of the public network serves this node as a relay",
-            remedy=BLOCKED_REMEDY,
+            BLOCKED_HINT,
         )
 
 
@@ -553,7 +566,8 @@ def _nat_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.UNREACHABLE,
             Severity.WARNING,
             "a router or firewall blocks incoming connections, and no relay serves this node",
-            remedy="forward a port on the router, or name another relay in the `via` setting",
+            "forward a port on the router",
+            "name another relay in the `via` setting",
         )
     yield from _public_network_alerts(status, nat)
     if nat.mapping is NatMapping.DIFFERS:
@@ -562,7 +576,7 @@ def _nat_alerts(status: NodeStatus) -> Iterator[Alert]:
             Severity.INFO,
             "the router uses a new port for each destination (symmetric NAT), so hole punching "
             "fails",
-            remedy="forward a port on the router to allow direct links",
+            "forward a port on the router to allow direct links",
         )
     upnp = nat.upnp
     is_public = nat.reachability is ReachabilityState.PUBLIC
@@ -571,14 +585,16 @@ def _nat_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.UPNP_FAILED,
             Severity.INFO,
             "no port is mapped by UPnP, because miniupnpc is missing",
-            remedy="run pip install 'p2pnode[upnp]', or forward a port on the router",
+            "run `pip install 'p2pnode[upnp]'`",
+            "forward a port on the router",
         )
     elif upnp and upnp.state is UpnpState.FAILED and not is_public:
         yield _alert(
             AlertCode.UPNP_FAILED,
             Severity.INFO,
             f"no port is mapped by UPnP ({upnp.error})",
-            remedy="enable UPnP on the router, or forward a port there and announce it",
+            "enable UPnP on the router",
+            "forward a port there, and announce it",
         )
     for relay in nat.relay_nodes:
         if relay.error:
@@ -586,7 +602,7 @@ def _nat_alerts(status: NodeStatus) -> Iterator[Alert]:
                 AlertCode.RELAY_FAILING,
                 Severity.WARNING if relay.configured else Severity.INFO,
                 f"the relay {relay.address} is unavailable ({relay.error})",
-                remedy="check that it runs and that its port is open, or use `p2pnode relay --port "
-                "443` behind a strict firewall or a proxy",
+                "check that it runs, and that its port is open",
+                "behind a strict firewall or a proxy, use `p2pnode relay --port 443`",
                 subject=relay.address,
             )

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
+from p2pnode.errors import with_hints
+
 log = logging.getLogger(__name__)
 
 REMINDER_S = 60.0  # Interval at which `not-admitted` is repeated.
@@ -92,18 +94,18 @@ class Alert:
         code: The kind of condition. Programs should read this, not the message.
         severity: How urgently it needs attention.
         message: What is wrong. It may change while the condition lasts.
-        remedy: What the user can do about it.
+        hints: The things that the user can do about it, the likeliest first.
         subject: The peer, sink or other part concerned, if a code can apply to several.
     """
 
     code: AlertCode
     severity: Severity
     message: str
-    remedy: str
+    hints: tuple[str, ...] = ()
     subject: str | None = None
 
     def __str__(self) -> str:
-        return f"{self.message}; {self.remedy} [{self.code}]"
+        return with_hints(f"{self.message} [{self.code}]", *self.hints)
 
 
 class AlertTracker:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pnode.config.config import command
+from p2pnode.errors import with_hints
 from p2pnode.protocols.rounds.planned.status import CRASH_LOOP_RESTARTS, MemberProgress, Wait
 from p2pnode.protocols.wire.quoting import list_names
 
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 BUSY_S = 15.0  # A member that takes no step for this long is named as busy. Not tuned.
 GET_FINAL_MODEL = (
-    "to get its model, have a member that has finished it repeat its command with "
+    "if the run has ended, have a member that has finished it repeat its command with "
     "P2PNODE_SERVE=true"
 )
 
@@ -45,16 +46,16 @@ class Holdup:
         cause: The most serious cause.
         member: The peer id of the awaited member that `message` describes, if there is one.
         message: Who is awaited, and since when.
-        remedy: How to end the wait, or an empty string if that is routine.
+        hints: The ways to end the wait. A routine wait has none.
     """
 
     cause: HoldupCause
     member: str = ""
     message: str
-    remedy: str
+    hints: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        return f"{self.message}; {self.remedy}" if self.remedy else self.message
+        return with_hints(self.message, *self.hints)
 
 
 def find_holdup(progress: SwarmProgress, directory: Path, now: float) -> Holdup | None:
@@ -65,8 +66,8 @@ def find_holdup(progress: SwarmProgress, directory: Path, now: float) -> Holdup 
     if not causes:
         if progress.present >= progress.quorum:
             return None
-        remedy = f"{proceed} goes on without the others"
-        return Holdup(cause=HoldupCause.TOO_FEW, message=f"waiting: only {quorum}", remedy=remedy)
+        hints = (f"to go on without the others, run {proceed}",)
+        return Holdup(cause=HoldupCause.TOO_FEW, message=f"waiting: only {quorum}", hints=hints)
 
     cause = min(causes.values(), key=list(HoldupCause).index)
     members = [member for member in causes if causes[member] is cause]
@@ -75,23 +76,25 @@ def find_holdup(progress: SwarmProgress, directory: Path, now: float) -> Holdup 
     subject = "which" if len(members) == 1 else f"of which {list_names([last.name])}"
     message = f"waiting for {names}, {subject} {_describe(last, cause, now)}"
     if cause in (HoldupCause.IN_TRANSIT, HoldupCause.SLOWER):
-        return Holdup(cause=cause, member=last.id, message=message, remedy="")
+        return Holdup(cause=cause, member=last.id, message=message)
 
-    remedy = f"{proceed} goes on without {names}"
+    go_on = f"to go on without {names}, run {proceed}"
+    remaining = progress.present - sum(each.is_stepping for each in members)
     left_s = _wait_of(last).until - now
     if _wait_of(last).is_released:
-        remedy = "other members still wait for it; run `p2pnode proceed` on each, or on the creator"
+        go_on = "run `p2pnode proceed` on the creator, or on each member that still waits"
     elif cause is HoldupCause.REPLACED:
-        remedy = f"{proceed} stops waiting for the old machine"
-    elif progress.present - sum(each.is_stepping for each in members) < progress.quorum:
-        message += f"; min_members is {progress.quorum}"
+        go_on = f"to stop waiting for the old machine, run {proceed}"
+    elif cause is not HoldupCause.CATCHING_UP and remaining < progress.quorum:
+        message += f" (min_members is {progress.quorum})"
     elif cause in (HoldupCause.REFUSED, HoldupCause.SILENT) and 0 < left_s < math.inf:
-        message += f"; the patience ends in {format_duration(left_s)}"
+        message += f" (the patience ends in {format_duration(left_s)})"
+    first = []
+    if cause is HoldupCause.SILENT and not _wait_of(last).is_released:
+        first.append(f"start {names} again")
     if cause is HoldupCause.SILENT and _may_have_ended(members, progress):
-        remedy = f"the run may have ended: {GET_FINAL_MODEL}; or {remedy}"
-    elif cause is HoldupCause.SILENT and not _wait_of(last).is_released:
-        remedy = f"start it again, or {remedy}"
-    return Holdup(cause=cause, member=last.id, message=message, remedy=remedy)
+        first.append(GET_FINAL_MODEL)
+    return Holdup(cause=cause, member=last.id, message=message, hints=(*first, go_on))
 
 
 def _wait_of(member: MemberProgress) -> Wait:

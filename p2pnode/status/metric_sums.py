@@ -82,8 +82,8 @@ class Predictions:
         if labels.max(initial=0) >= classes:
             raise invalid_value(
                 "targets",
-                f"expected classes below {classes}, got {labels.max()}; for a regression, pass the "
-                "targets as floats",
+                f"expected classes below {classes}, got {labels.max()}",
+                "for a regression, pass the targets as floats",
             )
         logits = scores[:, 1] - scores[:, 0] if classes == 2 else None
         return cls(scores.argmax(axis=1), labels, classes, logits)

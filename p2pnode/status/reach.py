@@ -12,7 +12,8 @@ from typing import Any
 
 from p2pnode.config.addresses import is_on_public_network
 from p2pnode.config.invitation import Invitation, decode
-from p2pnode.config.public_network import OPT_IN_REMEDY
+from p2pnode.config.public_network import OPT_IN_HINT
+from p2pnode.errors import with_hints
 from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.protocols.wire.quoting import quote
 from p2pnode.status.network import Reach
@@ -75,17 +76,19 @@ def inviter_warning(invitation: Invitation) -> str | None:
     if reach is Reach.INTERNET:
         return None
     if reach is Reach.NOWHERE:
-        return "this invitation names no address; start the node, and invite again"
+        return with_hints("this invitation names no address", "start the node, and invite again")
     if reach is Reach.PUBLIC_NETWORK:
         return "a guest outside your own network must also turn on `public_network`"
     if reach is Reach.MACHINE:
         addresses = list_endpoints(invitation.join)
-        return (
-            f"this invitation works only on this machine ({addresses}); for other machines, "
-            "connect to a network and listen on /ip4/0.0.0.0/tcp/0, then invite again"
+        return with_hints(
+            f"this invitation works only on this machine ({addresses})",
+            "for other machines, listen on /ip4/0.0.0.0/tcp/0 in a network, and invite again",
         )
     place = "your VPN or local network" if reach is Reach.VPN else "your local network"
-    return f"this invitation works only in {place}; other networks need {ACROSS_NETWORKS}"
+    return with_hints(
+        f"this invitation works only in {place}", f"for other networks, use {ACROSS_NETWORKS}"
+    )
 
 
 def describe_limit(reach: Reach) -> str | None:
@@ -95,34 +98,35 @@ def describe_limit(reach: Reach) -> str | None:
     return f"the invitation works only {_PLACES[reach]}" if reach in _PLACES else None
 
 
-def guest_remedy(reach: Reach, *, uses_public_network: bool) -> str:
+def guest_hints(reach: Reach, *, uses_public_network: bool) -> tuple[str, ...]:
     """Return what a guest can do if no member responds at the addresses of its invitation."""
     is_running = "check that the inviter or another member is running"
-    if reach is Reach.PUBLIC_NETWORK:
-        return is_running if uses_public_network else OPT_IN_REMEDY
-    if reach is Reach.INTERNET:
-        return f"{is_running}, and that no firewall blocks these addresses"
-    if reach is Reach.NOWHERE:
-        return f"{is_running}, and ask for a new invitation"
-    if reach is Reach.MACHINE:
-        return f"{is_running} here, or have it listen on /ip4/0.0.0.0/tcp/0 and invite again"
-    if reach is Reach.VPN:
-        return f"connect this machine to that VPN, and {is_running}"
-    return f"{is_running}, or from another network, ask the inviter for {ACROSS_NETWORKS}"
+    match reach:
+        case Reach.PUBLIC_NETWORK:
+            return (is_running if uses_public_network else OPT_IN_HINT,)
+        case Reach.INTERNET:
+            return is_running, "check that no firewall blocks these addresses"
+        case Reach.NOWHERE:
+            return is_running, "ask for a new invitation"
+        case Reach.MACHINE:
+            listen = "if it is elsewhere, have it listen on /ip4/0.0.0.0/tcp/0 and invite again"
+            return is_running, listen
+        case Reach.VPN:
+            return "connect this machine to that VPN", is_running
+    return is_running, f"from another network, ask the inviter for {ACROSS_NETWORKS}"
 
 
 def describe_no_response(
     invitation: Invitation, *, uses_public_network: bool, reasons: Collection[str] = ()
 ) -> str:
-    """Return the problem and the remedy for a guest whose dials have all failed."""
+    """Return the message for a guest whose dials have all failed."""
     reach = invitation_reach(invitation)
     problem = f"no member responds at {list_endpoints(invitation.join) or 'any address'}"
     if reasons:
         problem += f" ({'; '.join(sorted(set(reasons)))})"
-    remedy = guest_remedy(reach, uses_public_network=uses_public_network)
     if limit := describe_limit(reach):
         problem += f", and {limit}"
-    return f"{problem}; {remedy}"
+    return with_hints(problem, *guest_hints(reach, uses_public_network=uses_public_network))
 
 
 def list_endpoints(addresses: Iterable[str]) -> str:

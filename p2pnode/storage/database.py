@@ -19,7 +19,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.storage import durable
 
 STATE_FILE = "state.db"
@@ -107,7 +107,8 @@ def open_database(path: Path, warnings: list[str]) -> sqlite3.Connection:
         return _connect(path, tables)
     except (OSError, sqlite3.Error) as error:
         raise ConfigError(
-            f"{path} can't be opened ({error}); free disk space or choose another data directory",
+            f"{path} can't be opened ({error})",
+            "free disk space or choose another data directory",
             code=ErrorCode.UNUSABLE_DATA_DIR,
             subject=str(path),
         ) from None
@@ -165,12 +166,10 @@ def _initialize_or_check(db: sqlite3.Connection, path: Path, tables: Mapping[str
 def _other_version(path: Path, version: int) -> ConfigError:
     is_newer = version > STATE_VERSION
     return ConfigError(
-        with_hints(
-            f"{path} was written by {'a newer' if is_newer else 'an older'} p2pnode, in version "
-            f"{version} of the format, but this one reads version {STATE_VERSION}",
-            "to go on with that data directory, or to export its model, install that p2pnode",
-            "to start over, choose another data directory",
-        ),
+        f"{path} was written by {'a newer' if is_newer else 'an older'} p2pnode, in version "
+        f"{version} of the format, but this one reads version {STATE_VERSION}",
+        "to go on with that data directory, or to export its model, install that p2pnode",
+        "to start over, choose another data directory",
         code=ErrorCode.NEWER_VERSION if is_newer else ErrorCode.OLDER_VERSION,
         subject=str(path),
     )

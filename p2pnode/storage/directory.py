@@ -63,15 +63,15 @@ def loop_directories(directory: Path) -> list[Path]:
     return sorted(key.parent for key in directory.glob(f"{LOOPS}/*/{KEY_FILE}"))
 
 
-def suggest_start(directory: Path) -> str:
-    """Return the remedy for a command that finds no node in `directory`."""
+def suggest_start(directory: Path) -> list[str]:
+    """Return the hints for a command that finds no node in `directory`."""
     if (directory / LOG_FILE).exists():
-        return "the node of a training loop is online only while its script is running"
-    remedy = f"start one with {command('run', directory)}"
+        return ["start its script, because a training loop's node runs only beside that"]
+    hints = [f"start one with {command('run', directory)}"]
     if loops := loop_directories(directory):
         options = ", ".join(f"`--data-dir {shlex.quote(str(loop))}`" for loop in loops)
-        remedy += f", or pass the directory of a training loop: {options}"
-    return remedy
+        hints.append(f"for the node of a training loop, pass {options}")
+    return hints
 
 
 def prepare_directory(directory: Path, *, warn: Callable[[str], None] = log.warning) -> None:
@@ -118,8 +118,8 @@ def socket_address(directory: Path, name: str) -> Iterator[str]:
 
 def unusable_directory(directory: Path, error: OSError) -> ConfigError:
     return ConfigError(
-        f"data directory {directory} can't be used ({error.strerror}); choose another data "
-        "directory",
+        f"data directory {directory} can't be used ({error.strerror})",
+        "choose another data directory",
         code=ErrorCode.UNUSABLE_DATA_DIR,
         subject=str(directory),
     )
@@ -143,7 +143,9 @@ def load_seed(directory: Path) -> bytes:
         return parse_seed(data)
     except ValueError as error:
         raise ConfigError(
-            f"{path} {error}; restore it, or remove it to get a new identity",
+            f"{path} {error}",
+            "restore it",
+            "remove it to get a new identity",
             code=ErrorCode.DAMAGED_FILE,
             subject=str(path),
         ) from None

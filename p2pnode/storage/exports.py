@@ -26,8 +26,8 @@ def check_suffix(path: Path) -> None:
     """Raise `ConfigError` if the name of a file to export promises another format."""
     if path.suffix not in ("", SUFFIX):
         raise ConfigError(
-            f"can't export to {path.name}: expected the suffix {SUFFIX}, found {path.suffix}; for "
-            "another format, load that file into your model, and use torch.save or torch.onnx",
+            f"can't export to {path.name}: expected the suffix {SUFFIX}, found {path.suffix}",
+            "for another format, load that file into your model, and use torch.save or torch.onnx",
             code=ErrorCode.INVALID_VALUE,
             subject=str(path),
         )

@@ -67,7 +67,9 @@ def check_terms(own: GradientTerms | None, directory: Path, *, is_loop: bool) ->
         )
         hint = "use the run's value"
     raise ConfigError(
-        with_hints(line, hint, f"to train differently, {NEW_RUN_HINT}"),
+        line,
+        hint,
+        f"to train differently, {NEW_RUN_HINT}",
         code=ErrorCode.CONFLICTING_SETTINGS,
         subject=subject,
     )

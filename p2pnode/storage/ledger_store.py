@@ -81,7 +81,9 @@ class LedgerStore:
         if saved_scope != scope:
             raise ConfigError(
                 f"the ledger in {self._directory} belongs to other initial weights, or to another "
-                f"mode or ScalarsConfig; restore the previous settings, or {NEW_RUN_HINT}",
+                "mode or ScalarsConfig",
+                "restore the previous settings",
+                NEW_RUN_HINT,
                 code=ErrorCode.CHECKPOINT_MISMATCH,
             )
         self.scope = scope

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.storage.directory import LOCK_FILE, SOCKET_FILE, socket_address, unusable_directory
 from p2pnode.storage.durable import FILE_MODE
 
@@ -108,8 +108,11 @@ class InUseError(ConfigError):
         if is_array:
             option = f"P2PNODE_DATA_DIR={directory}-$SLURM_ARRAY_TASK_ID"
         super().__init__(
-            f"the data directory {directory} is in use by {holder}, and each node needs its own; "
-            f"choose another data directory ({option})",
+            with_hints(
+                f"the data directory {directory} is in use by {holder}, and each node needs its "
+                "own",
+                f"choose another data directory ({option})",
+            ),
             code=ErrorCode.DATA_DIR_IN_USE,
             subject=str(directory),
         )

@@ -22,8 +22,9 @@ def validate_metadata(values: object, argument: str = "metadata") -> Metadata:
         return Metadata.of({} if values is None else values)
     except ValueError as error:
         raise ConfigError(
-            f"invalid {argument}: {error}; pass a mapping such as {{'vocabulary': ['a', 'the']}}, "
-            "and serialize other objects to a string or bytes",
+            f"invalid {argument}: {error}",
+            "pass a mapping such as {'vocabulary': ['a', 'the']}, and serialize other objects to "
+            "a string or bytes",
             code=ErrorCode.INVALID_VALUE,
             subject=argument,
         ) from None
@@ -94,8 +95,10 @@ def check_metadata(metadata: Metadata, directory: Path) -> None:
     if stored is not None and (difference := metadata.difference(stored)):
         name, detail = difference
         raise ConfigError(
-            f"your metadata differs from the run's: {detail}; build your model and data from the "
-            f"result of p2pnode.swarm_metadata() and pass that as metadata, or {NEW_RUN_HINT}",
+            f"your metadata differs from the run's: {detail}",
+            "build your model and data from the result of p2pnode.swarm_metadata() and pass that "
+            "as metadata",
+            NEW_RUN_HINT,
             code=ErrorCode.METADATA_MISMATCH,
             subject=name,
         )

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 
 log = logging.getLogger(__name__)
 
@@ -42,27 +42,29 @@ def restrict_directory(directory: Path, *, is_dedicated: bool) -> None:
     subdirectory = f"use a subdirectory, such as {directory / 'node'}"
     if info.st_mode & stat.S_ISVTX:  # Even if it is empty, as in a new container.
         raise _insecure(
-            directory, f"{problem}, which is shared by all users, like /tmp; {subdirectory}"
+            directory, f"{problem}, which is shared by all users, like /tmp", subdirectory
         )
     if not is_dedicated:
-        message = (
-            f"{problem}, which holds other files; {subdirectory}, or run `chmod 700 {directory}`"
+        message = with_hints(
+            f"{problem}, which holds other files", subdirectory, f"run `chmod 700 {directory}`"
         )
         raise _insecure(directory, message)
     for entry in directory.iterdir():
         if entry.lstat().st_uid not in (0, info.st_uid, os.geteuid()):
-            message = f"{problem}, and {entry.name} in it belongs to one of them; remove that file"
+            message = with_hints(
+                f"{problem}, and {entry.name} in it belongs to one of them", "remove that file"
+            )
             raise _insecure(directory, f"{message}, or choose another data directory")
     if _restrict(directory):
         return
     if info.st_uid != os.geteuid():
         owner = "it belongs to another user, like the root of a volume with fsGroup"
-        raise _insecure(directory, f"{problem}, and {owner}; {subdirectory}")
+        raise _insecure(directory, f"{problem}, and {owner}", subdirectory)
     raise _insecure(  # For example exFAT, /mnt/c under WSL, or a NAS share.
         directory,
         f"the file system of {directory} doesn't support permissions, so others could read the "
-        "node's key; choose a directory on another disk, or mount this one with dir_mode=0700 or "
-        "dmask=077",
+        "node's key",
+        "choose a directory on another disk, or mount this one with dir_mode=0700 or dmask=077",
     )
 
 
@@ -76,7 +78,9 @@ def restrict_secrets(paths: Iterable[Path]) -> None:
     exposed = [path for path in paths if path.exists() and not is_private(path)]
     for path in exposed:
         if path.is_symlink():  # Its target could be any file, so it is not changed.
-            message = f"{path} links to a file that others can read; replace the link with a copy"
+            message = with_hints(
+                f"{path} links to a file that others can read", "replace the link with a copy"
+            )
             raise _insecure(path, message)
     if unprotected := [path for path in exposed if not _restrict(path)]:
         log.warning(
@@ -94,5 +98,5 @@ def _restrict(path: Path) -> bool:
     return is_private(path)
 
 
-def _insecure(path: Path, message: str) -> ConfigError:
-    return ConfigError(message, code=ErrorCode.INSECURE_PERMISSIONS, subject=str(path))
+def _insecure(path: Path, message: str, *hints: str) -> ConfigError:
+    return ConfigError(message, *hints, code=ErrorCode.INSECURE_PERMISSIONS, subject=str(path))

@@ -148,7 +148,9 @@ def read_run(directory: Path) -> Run:
         return msgspec.json.decode(text, type=Run, dec_hook=lambda kind, value: directory)
     except (OSError, ValueError, msgspec.DecodeError) as error:
         raise ConfigError(
-            f"{path} can't be read ({error}); restore it, or remove it to give up that run",
+            f"{path} can't be read ({error})",
+            "restore it",
+            "remove it to give up that run",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None
@@ -230,7 +232,8 @@ def read_rollback(run: Run) -> RollbackOrder:
         return NO_ROLLBACK
     except (OSError, ValueError, msgspec.DecodeError) as error:
         raise ConfigError(
-            f"{path} can't be read ({error}); remove it, and start again",
+            f"{path} can't be read ({error})",
+            "remove it, and start again",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None

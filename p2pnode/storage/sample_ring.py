@@ -81,8 +81,9 @@ def prepare_ring(path: Path, ring: RingFormat) -> None:
         records = sorted(read_records(path, stored, used_slots(path, stored)))
         if records and (stored.inputs, stored.target) != (ring.inputs, ring.target):
             raise ConfigError(
-                f"{path} holds {stored.describe()}, but the task's example has {ring.describe()}; "
-                "restore the example, or delete the file to discard its samples",
+                f"{path} holds {stored.describe()}, but the task's example has {ring.describe()}",
+                "restore the example",
+                "delete the file to discard its samples",
                 code=ErrorCode.TASK_DATA_MISMATCH,
                 subject=str(path),
             )
@@ -126,7 +127,8 @@ def _read_format(path: Path) -> RingFormat:
         return RingFormat(inputs, target, max(1, int(header["capacity"])))
     except (KeyError, TypeError, ValueError):
         raise ConfigError(
-            f"{path} is damaged; delete it to start without samples",
+            f"{path} is damaged",
+            "delete it to start without samples",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None

@@ -58,8 +58,8 @@ class Store:
                 opened.callback(self._db.close)
             except OSError as error:
                 raise ConfigError(
-                    f"{directory} can't be used ({error}); free disk space or choose another data "
-                    "directory",
+                    f"{directory} can't be used ({error})",
+                    "free disk space or choose another data directory",
                     code=ErrorCode.UNUSABLE_DATA_DIR,
                     subject=str(directory),
                 ) from None

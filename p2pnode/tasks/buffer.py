@@ -166,8 +166,8 @@ def buffer_of(task: Task) -> SampleBuffer | None:
         return None
     if train is None or train.is_test or (test is not None and test.buffer is not train.buffer):
         raise ConfigError(
-            "a task takes one SampleBuffer; pass its train as train_data, and its test as "
-            "test_data",
+            "a task takes one SampleBuffer",
+            "pass its train as train_data, and its test as test_data",
             code=ErrorCode.INVALID_TASK,
             subject="train_data",
         )

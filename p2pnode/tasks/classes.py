@@ -35,8 +35,8 @@ def _declared_names(classes: object) -> tuple[str, ...]:
         if are_names(names):
             return names
     raise ConfigError(
-        f"the task's classes are {ascii(classes)[:60]}; list their names in order: "
-        "classes=['cat', 'dog']",
+        f"the task's classes are {ascii(classes)[:60]}",
+        "list their names in order: classes=['cat', 'dog']",
         code=ErrorCode.INVALID_TASK,
         subject="classes",
     )

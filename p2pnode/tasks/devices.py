@@ -31,7 +31,8 @@ def resolve_device(name: str) -> torch.device:
     # An index above 127 wraps around in torch, and would choose another device.
     if device is None or str(device) != name:
         raise ConfigError(
-            f"device is '{name}'; use 'auto' or a torch device, such as 'cpu', 'cuda:1' or 'mps'",
+            f"device is '{name}'",
+            "use 'auto' or a torch device, such as 'cpu', 'cuda:1' or 'mps'",
             code=ErrorCode.UNKNOWN_NAME,
             subject="device",
         )
@@ -41,8 +42,9 @@ def resolve_device(name: str) -> torch.device:
     if torch.device(device.type, device.index or 0) not in present:
         raise ConfigError(
             f"device is '{name}', but torch {torch.__version__} finds only "
-            f"{', '.join(map(str, [CPU, *present]))}; use one of these or 'auto', or install "
-            "the driver and a build of torch for that device",
+            f"{', '.join(map(str, [CPU, *present]))}",
+            "use one of these or 'auto'",
+            "install the driver and a build of torch for that device",
             code=ErrorCode.DEVICE_UNAVAILABLE,
             subject="device",
         )

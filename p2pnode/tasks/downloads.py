@@ -53,8 +53,9 @@ def fetch_file(name: str, url: str, sha256: str, *, gzipped: bool) -> bytes:
         if error.errno in (errno.EROFS, errno.EACCES):
             remedy = "set XDG_CACHE_HOME to a writable directory"
         raise ConfigError(
-            f"{name} isn't on this machine and can't be downloaded ({error}); set P2PNODE_DATA to "
-            f"a directory that holds it, or {remedy}",
+            f"{name} isn't on this machine and can't be downloaded ({error})",
+            "set P2PNODE_DATA to a directory that holds it",
+            remedy,
             code=ErrorCode.DOWNLOAD_FAILED,
             subject=name,
         ) from None
@@ -62,7 +63,9 @@ def fetch_file(name: str, url: str, sha256: str, *, gzipped: bool) -> bytes:
         return _read_verified(path, sha256, gzipped)
     except OSError as error:
         raise ConfigError(
-            f"{path} can't be used ({error}); replace it, or delete it to download it again",
+            f"{path} can't be used ({error})",
+            "replace it",
+            "delete it to download it again",
             code=ErrorCode.DOWNLOAD_FAILED,
             subject=str(path),
         ) from None
@@ -76,7 +79,8 @@ def _locate(name: str) -> Path:
         cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
     except RuntimeError:
         raise ConfigError(
-            "there is no home directory for the download cache; set XDG_CACHE_HOME",
+            "there is no home directory for the download cache",
+            "set XDG_CACHE_HOME",
             code=ErrorCode.DOWNLOAD_FAILED,
             subject="XDG_CACHE_HOME",
         ) from None

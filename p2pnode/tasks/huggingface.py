@@ -80,7 +80,7 @@ def huggingface_task(
     if owners_max is not None and (owner is None or owners_max < 1):
         raise _invalid("owners_max", "owners_max must be positive, and needs an owner column")
     if not isinstance(inputs, str):
-        raise _invalid("inputs", "inputs must name one column; combine several with Dataset.map")
+        raise _invalid("inputs", "inputs must name one column", "combine several with Dataset.map")
     data = _decode(os.fspath(path), config, inputs, label, owner, owners_max)
     if owner is not None and shard.by == "labels" and shard.alpha is None:
         shard = replace(shard, by="owners")
@@ -109,7 +109,7 @@ def _decode(
             hint = did_you_mean(column, train.column_names)
             choices = ", ".join(train.column_names)
             raise _invalid(
-                argument, f"{path} has no column '{column}'{hint}; choose from {choices}"
+                argument, f"{path} has no column '{column}'{hint}", f"choose from {choices}"
             )
     rng = np.random.default_rng(0)
     if owner is not None and count is not None:
@@ -129,11 +129,11 @@ def _decode(
     labels = np.concatenate([_column(train, label), _column(test, label)])
     classes = getattr(train.features[label], "names", None)
     if classes != getattr(test.features[label], "names", None):
-        raise _invalid("label", f"the splits number '{label}' differently; use one ClassLabel")
+        raise _invalid("label", f"the splits number '{label}' differently", "use one ClassLabel")
     if classes is None:
         classes, labels = np.unique(labels, return_inverse=True)
     if labels.min() < 0:
-        raise _invalid("label", f"some samples have no '{label}'; remove them")
+        raise _invalid("label", f"some samples have no '{label}'", "remove them")
     train_labels, test_labels = torch.from_numpy(labels).long().tensor_split([len(train)])
     return _Decoded(
         inputs=_read_inputs(train, inputs),
@@ -186,7 +186,8 @@ def _read_inputs(split: Any, name: str) -> Tensor:
         raise _invalid(
             "inputs",
             f"the column '{name}' must have images or lists of numbers, all of one shape "
-            f"({first_line(error)}); convert it with map or cast_column, and save the result",
+            f"({first_line(error)})",
+            "convert it with map or cast_column, and save the result",
         ) from None
 
 
@@ -203,5 +204,5 @@ def _as_float(inputs: Tensor) -> Tensor:
     return inputs if inputs.is_floating_point() else inputs.div(127.5).sub_(1)
 
 
-def _invalid(subject: str, message: str) -> ConfigError:
-    return ConfigError(message, code=ErrorCode.INVALID_VALUE, subject=subject)
+def _invalid(subject: str, message: str, *hints: str) -> ConfigError:
+    return ConfigError(message, *hints, code=ErrorCode.INVALID_VALUE, subject=subject)

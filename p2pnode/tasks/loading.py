@@ -29,8 +29,8 @@ def load_task(spec: str | TaskFunction) -> TaskFunction:
         return spec
     if not isinstance(spec, str):
         raise ConfigError(
-            f"a task is a name or a function, not {type(spec).__name__}; pass a function that "
-            "takes a shard",
+            f"a task is a name or a function, not {type(spec).__name__}",
+            "pass a function that takes a shard",
             code=ErrorCode.TASK_NOT_FOUND,
             subject="task",
         )
@@ -38,8 +38,8 @@ def load_task(spec: str | TaskFunction) -> TaskFunction:
     target = load_code("task", BUILT_IN.get(spec, spec))
     if not callable(target):
         raise ConfigError(
-            f"task '{spec}': '{name}' is a {type(target).__name__}, not a function; name a "
-            "function that takes a shard",
+            f"task '{spec}': '{name}' is a {type(target).__name__}, not a function",
+            "name a function that takes a shard",
             code=ErrorCode.TASK_NOT_FOUND,
             subject="task",
         )
@@ -114,7 +114,8 @@ def _check_signature(name: str, function: TaskFunction, shard: Shard) -> None:
         signature.bind(shard)
     except TypeError:
         raise ConfigError(
-            f"task '{name}' must take one argument, the shard, not {signature}; fix it, or "
+            f"task '{name}' must take one argument, the shard, not {signature}",
+            "fix it",
             "pass the other arguments with functools.partial or as in 'make_task(width=8)'",
             code=ErrorCode.INVALID_TASK,
             subject="task",

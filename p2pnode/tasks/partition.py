@@ -90,8 +90,8 @@ def partition(labels: Indices, count: int, seed: int, alpha: float | None) -> li
     """
     if len(labels) < count:
         raise ConfigError(
-            f"{len(labels)} samples can't be divided among {count} nodes; use fewer nodes or more "
-            "data",
+            f"{len(labels)} samples can't be divided among {count} nodes",
+            "use fewer nodes or more data",
             code=ErrorCode.CANNOT_SPLIT_DATA,
         )
     rng = np.random.default_rng([seed, count])
@@ -149,7 +149,7 @@ def by_classes(labels: NDArray[Any], count: int, seed: int, per_node: int) -> li
     classes, class_indices = np.unique(labels, return_inverse=True)
     if not 0 < per_node <= len(classes) <= per_node * count:
         raise ConfigError(
-            f"{count} nodes with {per_node} of {len(classes)} classes each can't hold all data; "
+            f"{count} nodes with {per_node} of {len(classes)} classes each can't hold all data",
             f"give them {math.ceil(len(classes) / count)} to {len(classes)}",
             code=ErrorCode.CANNOT_SPLIT_DATA,
             subject="classes",
@@ -193,7 +193,8 @@ def by_owners(owners: NDArray[Any], count: int, seed: int) -> list[Indices]:
     num_owners = int(owner_indices.max(initial=-1)) + 1
     if num_owners < count:
         raise ConfigError(
-            f"the data has {num_owners} owners, too few for {count} nodes; use fewer nodes",
+            f"the data has {num_owners} owners, too few for {count} nodes",
+            "use fewer nodes",
             code=ErrorCode.CANNOT_SPLIT_DATA,
             subject="owners",
         )
@@ -241,8 +242,8 @@ def by_function(labels: NDArray[Any], split: Split, count: int, seed: int) -> li
 def _require_nonempty(parts: list[Indices]) -> list[Indices]:
     if not all(map(len, parts)):
         raise ConfigError(
-            f"{sum(map(len, parts))} samples leave some of {len(parts)} nodes without any; use "
-            "fewer nodes",
+            f"{sum(map(len, parts))} samples leave some of {len(parts)} nodes without any",
+            "use fewer nodes",
             code=ErrorCode.CANNOT_SPLIT_DATA,
         )
     return parts

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
-from p2pnode.errors import first_line
+from p2pnode.errors import first_line, with_hints
 from p2pnode.learning.forward import map_tensors
 from p2pnode.user_code.errors import failure_location
 
@@ -267,8 +267,11 @@ def _as_pair(value: Any, source: str) -> tuple[Any, Any]:
     if isinstance(value, tuple | list):
         form += f" of {len(value)}"
     raise SampleError(
-        f"{source} {form}, not a pair (inputs, target); return pairs, or pass Task a collate "
-        "function that builds them"
+        with_hints(
+            f"{source} {form}, not a pair (inputs, target)",
+            "return pairs",
+            "pass Task a collate function that builds them",
+        )
     )
 
 
@@ -298,10 +301,10 @@ def _describe_shape_mismatch(samples: _IndexedSamples) -> str:
     for index, sample in samples:
         for first, shape in zip(_shapes(samples[0][1]), _shapes(sample), strict=False):
             if shape != first:
-                return (
+                return with_hints(
                     f"samples {samples[0][0]} and {index} have shapes {first} and {shape}, which "
-                    "cannot be batched; pad them to the same length in the Dataset or in the "
-                    "task's collate function"
+                    "cannot be batched",
+                    "pad them to the same length in the Dataset or in the task's collate function",
                 )
     return ""
 

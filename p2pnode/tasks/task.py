@@ -69,8 +69,8 @@ class Shard:
     def __post_init__(self) -> None:
         if not 0 <= self.index < self.count:
             raise ConfigError(
-                f"shard {self.index} of {self.count} doesn't exist; count from 0 to "
-                f"{self.count - 1}",
+                f"shard {self.index} of {self.count} doesn't exist",
+                f"count from 0 to {self.count - 1}",
                 code=ErrorCode.INVALID_VALUE,
                 subject="index",
             )
@@ -82,14 +82,15 @@ class Shard:
             )
         if self.alpha is not None and not (math.isfinite(self.alpha) and self.alpha > 0):
             raise ConfigError(
-                f"the Dirichlet alpha must be above zero, not {self.alpha}; leave it out for IID "
-                "shards",
+                f"the Dirichlet alpha must be above zero, not {self.alpha}",
+                "leave it out for IID shards",
                 code=ErrorCode.INVALID_VALUE,
                 subject="alpha",
             )
         if not callable(self.by) and self.by not in SPLITS:
             raise ConfigError(
-                f"data can't be divided by '{self.by}'; choose one of {', '.join(SPLITS)}",
+                f"data can't be divided by '{self.by}'",
+                f"choose one of {', '.join(SPLITS)}",
                 code=ErrorCode.UNKNOWN_NAME,
                 subject="by",
             )
@@ -117,7 +118,7 @@ class Shard:
         size = math.prod(np.shape(labels))  # `np.size` would return a tensor's method.
         if size != len(labels):  # type: ignore[arg-type]
             raise ConfigError(
-                f"shard.split expects one label for each sample, not {tuple(np.shape(labels))}; "
+                f"shard.split expects one label for each sample, not {tuple(np.shape(labels))}",
                 "pass the class indices, such as targets.argmax(1)",
                 code=ErrorCode.INVALID_VALUE,
                 subject="labels",
@@ -133,8 +134,8 @@ class Shard:
             case "owners":
                 if owners is None:
                     raise ConfigError(
-                        "the task does not specify sample owners; call shard.split(labels, "
-                        "owners=...) in it",
+                        "the task does not specify sample owners",
+                        "call shard.split(labels, owners=...) in it",
                         code=ErrorCode.CANNOT_SPLIT_DATA,
                         subject="owners",
                     )

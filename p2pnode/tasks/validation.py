@@ -22,7 +22,7 @@ from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, IterableDataset
 
 from p2pnode.config.privacy import parse_private
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.learning.forward import call_model
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.spsa.config import ScalarsConfig
@@ -61,7 +61,8 @@ def validate(name: str, task: Any, first_order: bool, *, is_known: bool = False)
     """
     if not isinstance(task, Task):
         raise ConfigError(
-            f"task '{name}' returned {type(task).__name__}; return a p2pnode.Task",
+            f"task '{name}' returned {type(task).__name__}",
+            "return a p2pnode.Task",
             code=ErrorCode.INVALID_TASK,
             subject="task",
         )
@@ -125,10 +126,15 @@ def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool
             value = float(reward_on_cpu(outputs, targets))
         except Exception as error:
             raise RewardError(
-                f"reward failed {failure_location(error)}; return one finite number for a batch"
+                with_hints(
+                    f"reward failed {failure_location(error)}",
+                    "return one finite number for a batch",
+                )
             ) from error
         if not math.isfinite(value):
-            raise RewardError(f"reward is {value}; return one finite number for a batch")
+            raise RewardError(
+                with_hints(f"reward is {value}", "return one finite number for a batch")
+            )
         return torch.tensor(-value, dtype=torch.float64)
 
     task = replace(
@@ -139,12 +145,12 @@ def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool
     return task
 
 
-def _invalid(field: str, message: str) -> ConfigError:
-    return ConfigError(message, code=ErrorCode.INVALID_TASK, subject=field)
+def _invalid(field: str, message: str, *hints: str) -> ConfigError:
+    return ConfigError(message, *hints, code=ErrorCode.INVALID_TASK, subject=field)
 
 
-def _mismatch(field: str, message: str) -> ConfigError:
-    return ConfigError(message, code=ErrorCode.TASK_DATA_MISMATCH, subject=field)
+def _mismatch(field: str, message: str, *hints: str) -> ConfigError:
+    return ConfigError(message, *hints, code=ErrorCode.TASK_DATA_MISMATCH, subject=field)
 
 
 def _check(task: Task, *, first_order: bool, is_known: bool) -> None:
@@ -163,7 +169,9 @@ def _check(task: Task, *, first_order: bool, is_known: bool) -> None:
 
 def _check_types(task: Task) -> None:
     def wrong_type(field: str, expected: str) -> ConfigError:
-        return _invalid(field, f"{field} is {type(getattr(task, field)).__name__}; pass {expected}")
+        return _invalid(
+            field, f"{field} is {type(getattr(task, field)).__name__}", f"pass {expected}"
+        )
 
     if not task.reward and not callable(task.loss):
         raise wrong_type("loss", "a function, such as loss(outputs, targets), or pass a reward")
@@ -173,13 +181,16 @@ def _check_types(task: Task) -> None:
     if not (task.metric is None or isinstance(task.metric, Metric) or callable(task.metric)):
         raise wrong_type("metric", "a function, a torchmetrics object, a p2pnode.Metric or None")
     if isinstance(task.metric, type):
-        raise _invalid("metric", f"metric is a class; pass an instance: {task.metric.__name__}(…)")
+        raise _invalid(
+            "metric", "metric is a class", f"pass an instance: {task.metric.__name__}(…)"
+        )
     if task.scalars is not None and not isinstance(task.scalars, ScalarsConfig):
         raise wrong_type("scalars", "a p2pnode.ScalarsConfig or None")
     if isinstance(task.schedule, LRScheduler):
         raise _invalid(
             "schedule",
-            "schedule is a torch scheduler; pass a function of the model's age",
+            "schedule is a torch scheduler",
+            "pass a function of the model's age",
         )
     for field in ("schedule", "collate"):
         if getattr(task, field) is not None and not callable(getattr(task, field)):
@@ -190,49 +201,53 @@ def _check_tensors(task: Task) -> None:
     try:
         tensors.state_of(task.model)  # Checkpoints also hold the tensors that are not shared.
     except tensors.ModelError as error:
-        raise _invalid("model", f"{error}; make it a buffer with persistent=False") from None
+        raise _invalid("model", error, "make it a buffer with persistent=False") from None
     try:
         schema = shared_schema(task, base=b"")  # Hashing the frozen parameters is not needed here.
         tensors.check(schema, tensors.state_of(task.model, {spec.name for spec in schema.tensors}))
     except tensors.ModelError as error:
-        raise _invalid("model", f"{error}; keep it local with Task(share=…)") from None
+        raise _invalid("model", error, "keep it local with Task(share=…)") from None
 
 
 def _check_model(model: object) -> None:
     if isinstance(model, type) and issubclass(model, nn.Module):
-        raise _invalid("model", f"model is a class; pass an instance: {model.__name__}(…)")
+        raise _invalid("model", "model is a class", f"pass an instance: {model.__name__}(…)")
     if not isinstance(model, nn.Module):
-        raise _invalid("model", f"model is {type(model).__name__}; pass a torch.nn.Module")
+        raise _invalid("model", f"model is {type(model).__name__}", "pass a torch.nn.Module")
     for key, value in chain(model.named_parameters(), model.named_buffers()):
         if value.is_meta:
             raise _invalid(
                 "model",
-                f"'{key}' is on the meta device, without values; load the model's weights first",
+                f"'{key}' is on the meta device, without values",
+                "load the model's weights first",
             )
         if not is_lazy(value) and value.is_inference():
             raise _invalid(
                 "model",
-                f"'{key}' can't be trained; create the model outside torch.inference_mode()",
+                f"'{key}' can't be trained",
+                "create the model outside torch.inference_mode()",
             )
 
 
 def _check_loss(task: Task) -> None:
     if isinstance(task.loss, type):
-        raise _invalid("loss", f"loss is a class; pass an instance: {task.loss.__name__}(…)")
+        raise _invalid("loss", "loss is a class", f"pass an instance: {task.loss.__name__}(…)")
     if isinstance(task.loss, nn.Module):
         model_ids = {id(value) for value in task.model.parameters()}
         for key, value in task.loss.named_parameters():
             if value.requires_grad and id(value) not in model_ids:
                 raise _invalid(
                     "loss",
-                    f"the loss has its own '{key}', which isn't trained; make the loss a part of "
-                    "the model",
+                    f"the loss has its own '{key}', which isn't trained",
+                    "make the loss a part of the model",
                 )
 
 
 def _check_numbers(task: Task) -> None:
     if task.precision is not None and task.precision not in PRECISIONS:
-        raise _invalid("precision", f"precision is {task.precision!r}; pass 'bf16', 'fp16' or None")
+        raise _invalid(
+            "precision", f"precision is {task.precision!r}", "pass 'bf16', 'fp16' or None"
+        )
     minimums = {"batch_size": 1, "accumulate": 1, "workers": 0}
     if task.eval_batch_size is not None:
         minimums["eval_batch_size"] = 1
@@ -260,63 +275,69 @@ def _check_schedule(schedule: Callable[[int], float] | None) -> None:
         if not 0 <= factor < math.inf:
             raise _invalid(
                 "schedule",
-                f"schedule({age}) is {factor}; return a non-negative learning rate factor for "
-                "every age",
+                f"schedule({age}) is {factor}",
+                "return a non-negative learning rate factor for every age",
             )
 
 
 def _find_pair_problem(data: tuple[Any, ...]) -> str | None:
     """Return the problem and its remedy if `data` is not a valid pair of nested tensors."""
     if len(data) != 2:
-        return f"is a tuple of {len(data)}; pass a pair (inputs, targets)"
+        return with_hints(f"is a tuple of {len(data)}", "pass a pair (inputs, targets)")
     for part in leaves(data):
         if not isinstance(part, Tensor):
-            return (
-                f"has {type(part).__name__} instead of a tensor; convert arrays and lists with "
-                "torch.as_tensor"
+            return with_hints(
+                f"has {type(part).__name__} instead of a tensor",
+                "convert arrays and lists with torch.as_tensor",
             )
         if part.layout != torch.strided or part.is_nested or part.is_meta:
-            return (
-                "has a tensor that is sparse, nested or without values; pass dense tensors, "
-                "or a Dataset that returns them"
+            return with_hints(
+                "has a tensor that is sparse, nested or without values",
+                "pass dense tensors, or a Dataset that returns them",
             )
         if not part.dim():
-            return (
-                "has scalars, but needs tensors with one row per sample; combine a list "
-                "with torch.stack"
+            return with_hints(
+                "has scalars, but needs tensors with one row per sample",
+                "combine a list with torch.stack",
             )
     counts = [[len(part) for part in tensors_in(side)] for side in data]
     if not all(counts):
-        return "lacks inputs or targets; pass samples and their targets"
+        return with_hints("lacks inputs or targets", "pass samples and their targets")
     if len(set(counts[0] + counts[1])) > 1:
-        return f"has {counts[0][0]} inputs but {counts[1][0]} targets; pass one target per sample"
-    return None if counts[0][0] else "is empty; pass samples and their targets"
+        return with_hints(
+            f"has {counts[0][0]} inputs but {counts[1][0]} targets", "pass one target per sample"
+        )
+    return None if counts[0][0] else with_hints("is empty", "pass samples and their targets")
 
 
 def _find_dataset_problem(data: object) -> str | None:
     """Return the problem and its remedy if `data` is not a valid map-style `Dataset`."""
     if isinstance(data, DataLoader):
-        return (
-            "is a DataLoader; pass its dataset, and its batch_size, collate_fn and num_workers to "
-            "Task"
+        return with_hints(
+            "is a DataLoader",
+            "pass its dataset, and its batch_size, collate_fn and num_workers to Task",
         )
     if isinstance(data, SampleBuffer):
-        return "is a SampleBuffer; pass its train as train_data, and its test as test_data"
+        return with_hints(
+            "is a SampleBuffer", "pass its train as train_data, and its test as test_data"
+        )
     if isinstance(data, IterableDataset):
-        return (
-            "is an IterableDataset, which cannot be shuffled; pass list(dataset), or a "
-            "Dataset that reads by index"
+        return with_hints(
+            "is an IterableDataset, which cannot be shuffled",
+            "pass list(dataset), or a Dataset that reads by index",
         )
     if isinstance(data, Mapping) or not (hasattr(data, "__len__") and hasattr(data, "__getitem__")):
-        return (
-            f"is {type(data).__name__}, neither a pair of tensors nor a map-style Dataset; pass "
-            "samples and their targets"
+        return with_hints(
+            f"is {type(data).__name__}, neither a pair of tensors nor a map-style Dataset",
+            "pass samples and their targets",
         )
     if isinstance(data, list) and len(data) == 2 and all(isinstance(part, Tensor) for part in data):
-        return "is a list; pass a tuple (inputs, targets)"
+        return with_hints("is a list", "pass a tuple (inputs, targets)")
     if isinstance(data, list) and not data:
-        return "is empty; pass samples, or a p2pnode.SampleBuffer for samples that arrive later"
-    return None if len(data) else "is empty; pass samples and their targets"
+        return with_hints(
+            "is empty", "pass samples, or a p2pnode.SampleBuffer for samples that arrive later"
+        )
+    return None if len(data) else with_hints("is empty", "pass samples and their targets")
 
 
 def _try_data(task: Task, *fields: str) -> None:
@@ -370,22 +391,27 @@ def _check_loss_value(field: str, task: Task, loss: object, outputs: Any, batch:
     if not isinstance(loss, Tensor) or loss.numel() != 1 or not loss.is_floating_point():
         raise _invalid(
             "loss",
-            f"loss returns {describe_type(loss)}; return a tensor of one floating-point number, "
-            "the mean over the batch",
+            f"loss returns {describe_type(loss)}",
+            "return a tensor of one floating-point number, the mean over the batch",
         )
     if remedy := _broadcasting_remedy(task.loss, outputs, batch.targets):
         raise _mismatch(
             field,
             f"outputs have shape {tuple(outputs.shape)} and targets {tuple(batch.targets.shape)}, "
-            f"so every output is compared with every target; pass {remedy}",
+            "so every output is compared with every target",
+            f"pass {remedy}",
         )
 
 
 def _nonfinite_loss(field: str, loss: Tensor, batch: Batch) -> ConfigError:
     if any(value.is_floating_point() and value.isnan().any() for value in tensors_in(batch.inputs)):
-        message = f"{field} has missing values (NaN), so its loss is NaN; impute or remove them"
+        message = with_hints(
+            f"{field} has missing values (NaN), so its loss is NaN", "impute or remove them"
+        )
         return _invalid(field, message)
-    message = f"the loss of the untrained model on {field} is {loss.item()}; normalize the inputs"
+    message = with_hints(
+        f"the loss of the untrained model on {field} is {loss.item()}", "normalize the inputs"
+    )
     return _mismatch(field, message)
 
 
@@ -440,18 +466,20 @@ def _try_optimizer(task: Task, first_order: bool) -> None:
         optimizer = task.optimizer(parameters)
     except Exception as error:
         raise _invalid(
-            "optimizer", f"optimizer failed {failure_location(error)}; fix it"
+            "optimizer", f"optimizer failed {failure_location(error)}", "fix it"
         ) from error
     if not isinstance(optimizer, torch.optim.Optimizer):
         has_scheduler = any(isinstance(part, LRScheduler) for part in leaves(optimizer))
         hint = " alone, and pass Task a schedule instead of schedulers" if has_scheduler else ""
         raise _invalid(
             "optimizer",
-            f"optimizer returns {type(optimizer).__name__}; return a torch.optim.Optimizer{hint}",
+            f"optimizer returns {type(optimizer).__name__}",
+            f"return a torch.optim.Optimizer{hint}",
         )
     if any("initial_lr" in group for group in optimizer.param_groups):
         raise _invalid(
             "optimizer",
-            "optimizer has a torch scheduler (it sets initial_lr), which would start over at each "
-            "restart; pass Task a schedule instead, such as schedule=lambda age: 0.999**age",
+            "optimizer has a torch scheduler (it sets initial_lr), which would start over at "
+            "each restart",
+            "pass Task a schedule instead, such as schedule=lambda age: 0.999**age",
         )

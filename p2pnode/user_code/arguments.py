@@ -75,8 +75,8 @@ def _parse(node: ast.expr) -> Any:
 def _not_plain(found: str) -> ConfigError:
     return ConfigError(
         f"a task's arguments are copied to the training process, so they must be {_PLAIN_VALUES}, "
-        f"got {found}; create models and data in the task function, and add samples to a "
-        "SampleBuffer",
+        f"got {found}",
+        "create models and data in the task function, and add samples to a SampleBuffer",
         code=ErrorCode.INVALID_TASK,
         subject="task",
     )

@@ -42,7 +42,7 @@ def load_code(subject: str, spec: object) -> Any:
     for part in name.split("."):
         if not hasattr(target, part):
             raise ConfigError(
-                f"{subject} '{spec}': {location} has no '{name}'{did_you_mean(name, dir(target))}; "
+                f"{subject} '{spec}': {location} has no '{name}'{did_you_mean(name, dir(target))}",
                 "check the name",
                 code=ErrorCode.TASK_NOT_FOUND,
                 subject=subject,
@@ -82,7 +82,8 @@ def locate(subject: str, spec: str) -> tuple[str, str]:
     location = os.path.expanduser(location)  # A shell expands `~` only at the start of a word.
     if location.endswith(".py") and not Path(location).is_file():
         raise ConfigError(
-            f"{subject} '{spec}': there is no file {location}; pass the path of a Python file",
+            f"{subject} '{spec}': there is no file {location}",
+            "pass the path of a Python file",
             code=ErrorCode.TASK_NOT_FOUND,
             subject=subject,
         )
@@ -159,8 +160,9 @@ def _load_module(subject: str, spec: str, name: str) -> ModuleType:
             if not f"{name}.".startswith(f"{error.name}."):  # One of its own imports is missing.
                 raise
             raise ConfigError(
-                f"{subject} '{spec}': there is no module {error.name}; install it, or pass the "
-                "path of a file as path.py:name",
+                f"{subject} '{spec}': there is no module {error.name}",
+                "install it",
+                "pass the path of a file as path.py:name",
                 code=ErrorCode.TASK_NOT_FOUND,
                 subject=subject,
             ) from None
@@ -180,14 +182,15 @@ def reporting_user_errors(subject: str, prefix: str, remedy: str = "fix it") -> 
         raise
     except SystemExit as error:
         raise ConfigError(
-            f"{prefix} {failure_location(error)}, which exits the program; move that call under "
-            "if __name__ == '__main__'",
+            f"{prefix} {failure_location(error)}, which exits the program",
+            "move that call under if __name__ == '__main__'",
             code=ErrorCode.TASK_FAILED,
             subject=subject,
         ) from error
     except Exception as error:
         raise ConfigError(
-            f"{prefix} {failure_location(error)}; {remedy}",
+            f"{prefix} {failure_location(error)}",
+            remedy,
             code=ErrorCode.TASK_FAILED,
             subject=subject,
         ) from error

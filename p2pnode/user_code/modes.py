@@ -25,7 +25,7 @@ def mode_settings(mode: object, options: Mapping[str, object]) -> ModeSettings:
     mode_class = unbound(code)
     if not (isclass(mode_class) and LearningMode in mode_class.__mro__):
         raise ConfigError(
-            f"mode '{name_of(mode)}' is no subclass of LearningMode; "
+            f"mode '{name_of(mode)}' is no subclass of LearningMode",
             "see examples/research/random_walk.py",
             code=ErrorCode.INVALID_VALUE,
             subject="mode",

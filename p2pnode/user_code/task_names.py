@@ -34,13 +34,15 @@ def split_task_spec(spec: str) -> tuple[str, str]:
     if not location or not name:
         if spec.rstrip(":").endswith(".py"):
             raise ConfigError(
-                f"task '{spec}' names a file but no function; write {spec.rstrip(':')}:make_task",
+                f"task '{spec}' names a file but no function",
+                f"write {spec.rstrip(':')}:make_task",
                 code=ErrorCode.TASK_NOT_FOUND,
                 subject="task",
             )
         raise ConfigError(
-            f"there is no built-in task '{spec}'{did_you_mean(spec, BUILT_IN)}; choose one of "
-            f"{', '.join(BUILT_IN)}, or name your own as module:function or path.py:function",
+            f"there is no built-in task '{spec}'{did_you_mean(spec, BUILT_IN)}",
+            f"choose one of {', '.join(BUILT_IN)}",
+            "name your own as module:function or path.py:function",
             code=ErrorCode.TASK_NOT_FOUND,
             subject="task",
         )
@@ -67,8 +69,8 @@ def to_task_spec(task: TaskOrName) -> str:
         return task
     if not callable(task):
         raise ConfigError(
-            f"the task must be a function that returns a Task, not a {type(task).__name__}; pass "
-            "the function without calling it, and its arguments with functools.partial",
+            f"the task must be a function that returns a Task, not a {type(task).__name__}",
+            "pass the function without calling it, and its arguments with functools.partial",
             code=ErrorCode.INVALID_TASK,
             subject="task",
         )
@@ -80,8 +82,9 @@ def to_task_spec(task: TaskOrName) -> str:
         target = getattr(target, part, None)
     if address is None or target is not task:
         raise ConfigError(
-            f"the training process can't find task {name or task!r} by name; move it to the top "
-            "level of a module or file, and pass it values with functools.partial",
+            f"the training process can't find task {name or task!r} by name",
+            "move it to the top level of a module or file, and pass it values with "
+            "functools.partial",
             code=ErrorCode.INVALID_TASK,
             subject="task",
         )

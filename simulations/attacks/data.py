@@ -49,8 +49,8 @@ def with_trigger(images: Tensor) -> Tensor:
     """
     if not is_square_image(images):
         raise ConfigError(
-            "a backdoor attack needs square grayscale images, which this task lacks; choose "
-            "another attack.",
+            "a backdoor attack needs square grayscale images, which this task lacks",
+            "choose another attack",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="attack",
         )

@@ -12,7 +12,7 @@ from typing import Any
 
 import networkx as nx
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.protocols.registry import is_user_code
 from p2pnode.user_code.errors import describe_type
 from p2pnode.user_code.loading import load_code, load_function
@@ -26,7 +26,7 @@ def neighbors(kind: Any, nodes: int, degree: int, seed: int) -> list[list[int]] 
     """Like `draw_graph`, but return each node's sorted neighbors in an undirected graph."""
     graph = draw_graph(kind, nodes, degree, seed)
     if graph is not None and graph.is_directed():
-        raise _invalid("is directed, which only baselines allow; pass graph.to_undirected()")
+        raise _invalid("is directed, which only baselines allow", "pass graph.to_undirected()")
     return None if graph is None else [sorted(map(int, graph[node])) for node in range(nodes)]
 
 
@@ -62,8 +62,8 @@ def draw_graph(kind: Any, nodes: int, degree: int, seed: int) -> Any:
             graph = graphs[kind]((seed + draw) % 2**32)
         except nx.NetworkXError as error:
             raise ConfigError(
-                f"cannot build a {kind} graph with {nodes} nodes and degree {degree}: {error}; "
-                "change degree or nodes.",
+                f"cannot build a {kind} graph with {nodes} nodes and degree {degree}: {error}",
+                "change degree or nodes",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="degree",
             ) from None
@@ -71,7 +71,8 @@ def draw_graph(kind: Any, nodes: int, degree: int, seed: int) -> Any:
             return graph
     raise ConfigError(
         f"{DRAWS_MAX} graphs of {kind} with {nodes} nodes and degree {degree} were all "
-        "disconnected; raise degree.",
+        "disconnected",
+        "raise degree",
         code=ErrorCode.CONFLICTING_SETTINGS,
         subject="degree",
     )
@@ -86,11 +87,15 @@ def user_graph(spec: object, nodes: int, seed: int) -> Any:
 def _checked(graph: Any, nodes: int) -> Any:
     """Nodes that are not labeled from 0 to `nodes - 1` are numbered in the graph's order."""
     if not isinstance(graph, nx.Graph):
-        problem = f"is {describe_type(graph)}; pass a networkx.Graph"
+        problem = with_hints(f"is {describe_type(graph)}", "pass a networkx.Graph")
     elif len(graph) != nodes:
-        problem = f"has {len(graph)} nodes instead of {nodes}; set nodes={len(graph)}"
+        problem = with_hints(
+            f"has {len(graph)} nodes instead of {nodes}", f"set nodes={len(graph)}"
+        )
     elif not nx.is_strongly_connected(graph.to_directed(as_view=True)):
-        problem = "is not connected; add edges, or use islands or a partition to separate nodes"
+        problem = with_hints(
+            "is not connected", "add edges", "use islands or a partition to separate nodes"
+        )
     else:
         if set(graph) != set(range(nodes)):
             graph = nx.convert_node_labels_to_integers(graph)
@@ -100,9 +105,9 @@ def _checked(graph: Any, nodes: int) -> Any:
     raise _invalid(problem)
 
 
-def _invalid(problem: str) -> ConfigError:
+def _invalid(problem: str, *hints: str) -> ConfigError:
     return ConfigError(
-        f"the topology {problem}.", code=ErrorCode.CONFLICTING_SETTINGS, subject="topology"
+        f"the topology {problem}", *hints, code=ErrorCode.CONFLICTING_SETTINGS, subject="topology"
     )
 
 

@@ -67,7 +67,9 @@ def make_plan(
         columns = {key: text for key, (text, _) in zip(compared, combination, strict=True)}
         chosen = {key: value for key, (_, value) in zip(compared, combination, strict=True)}
         if both := own.keys() & chosen.keys():
-            raise _invalid(min(both), f"is compared, and also set by the arm '{name}'; choose one")
+            raise _invalid(
+                min(both), f"is compared, and also set by the arm '{name}'", "choose one"
+            )
         values = merged(merged(overrides, own), chosen)
         scenarios = [file.scenario(values | {"seed": seed}) for seed in seeds]
         unused &= {*own, *chosen} - {"limits"}
@@ -76,7 +78,7 @@ def make_plan(
         own_keys[label] = [*own, *chosen]
         planned.append(Arm(label, scenarios, columns))
     if unused:
-        raise _invalid(min(unused), "has no effect, because every arm sets it; leave it out")
+        raise _invalid(min(unused), "has no effect, because every arm sets it", "leave it out")
 
     specs = _baseline_specs(file.baselines if baselines is None else baselines)
     following = list(_baseline_arms(specs, planned))
@@ -113,7 +115,7 @@ def _checked_arms(arms: object) -> dict[str, Values]:
     if not isinstance(arms, Mapping) or not all(isinstance(own, dict) for own in arms.values()):
         raise _invalid("arms", 'must map labels to keys, such as {"skewed": {"alpha": 0.1}}')
     if any("seed" in own for own in arms.values()):
-        raise _invalid("arms", "all have the same seeds; pass those as seeds")
+        raise _invalid("arms", "all have the same seeds", "pass those as seeds")
     return {str(label): own for label, own in arms.items()}
 
 
@@ -121,12 +123,12 @@ def _choose_seeds(
     file: ScenarioFile, overrides: Values, seeds: object, compared: list[int] | None
 ) -> list[int]:
     if seeds is not None and compared is not None:
-        raise _invalid("seeds", "are already compared; pass them only once")
+        raise _invalid("seeds", "are already compared", "pass them only once")
     if isinstance(seeds, int) or (seeds is None and compared is None):
         first = build({"seed": (file.values | overrides).get("seed", Scenario.seed)}).seed
         return _as_list("seeds", range(first, first + (1 if seeds is None else seeds)))
     if "seed" in overrides:
-        raise _invalid("seed", "already has several values; leave the single one out")
+        raise _invalid("seed", "already has several values", "leave the single one out")
     return list(dict.fromkeys(_as_list("seeds", compared if seeds is None else seeds)))
 
 
@@ -135,7 +137,7 @@ def _baseline_specs(baselines: bool | Iterable[object]) -> Values:
         return {}
     specs = _as_list("baselines", DEFAULT_BASELINES if baselines is True else baselines)
     if not all(specs):
-        raise _invalid("baselines", "has an empty entry; remove it")
+        raise _invalid("baselines", "has an empty entry", "remove it")
     return _by_description(each for index, each in enumerate(specs) if each not in specs[:index])
 
 
@@ -163,5 +165,7 @@ def _describe(value: object) -> object:
     return str(value) if has_own_text else name_of(value)
 
 
-def _invalid(subject: str, problem: str) -> ConfigError:
-    return ConfigError(f"{subject} {problem}.", code=ErrorCode.INVALID_VALUE, subject=subject)
+def _invalid(subject: str, problem: str, *hints: str) -> ConfigError:
+    return ConfigError(
+        f"{subject} {problem}", *hints, code=ErrorCode.INVALID_VALUE, subject=subject
+    )

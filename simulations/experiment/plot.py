@@ -46,7 +46,8 @@ def plot_curves(arms: Mapping[str, Sequence[Result]], path: Path | None, x: str)
     check_image(path)
     if x not in X_AXES:
         raise ConfigError(
-            f"x is {x!r}; choose from {', '.join(X_AXES)}.",
+            f"x is {x!r}",
+            f"choose from {', '.join(X_AXES)}",
             code=ErrorCode.UNKNOWN_NAME,
             subject="x",
         )

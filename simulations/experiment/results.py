@@ -123,8 +123,9 @@ class SimulationResult:
         run = _choose("seed", {run.scenario.seed: run for run in runs}, seed)
         if node not in run.weights:
             raise ConfigError(
-                f"there are no weights of node {node!r}; with keep_weights, they are kept by "
-                "number for the honest nodes that are up at the end.",
+                f"there are no weights of node {node!r}",
+                "with keep_weights, they are kept by number for the honest nodes that are up at "
+                "the end",
                 code=ErrorCode.UNKNOWN_NAME,
                 subject="node",
             )
@@ -205,7 +206,8 @@ def _choose(subject: str, options: dict[Any, Any], key: object) -> Any:
         return next(iter(options.values()))
     if key not in options:
         raise ConfigError(
-            f"there is no {subject} {key!r}; choose from {list(options)}.",
+            f"there is no {subject} {key!r}",
+            f"choose from {list(options)}",
             code=ErrorCode.UNKNOWN_NAME,
             subject=subject,
         )

@@ -105,7 +105,8 @@ def check_range(key: Field[Any], value: Any) -> None:
         if takes_code(key):
             listed += ", or name your own as file.py:name"
         raise ConfigError(
-            f"unknown {key.name} '{value}'{did_you_mean(value, words)}; choose from {listed}.",
+            f"unknown {key.name} '{value}'{did_you_mean(value, words)}",
+            f"choose from {listed}",
             code=ErrorCode.UNKNOWN_NAME,
             subject=key.name,
         )

@@ -78,13 +78,15 @@ def read_file(source: str, *, full_size: bool = False) -> ScenarioFile:
         file = msgspec.convert(tables, ScenarioFile)
     except msgspec.ValidationError as error:
         raise ConfigError(
-            f"invalid scenario {path}: {error}; compare it with those in {SHIPPED}.",
+            f"invalid scenario {path}: {error}",
+            f"compare it with those in {SHIPPED}",
             code=ErrorCode.INVALID_VALUE,
             subject=str(path),
         ) from None
     if full_size and not file.full_size:
         raise ConfigError(
-            f"the scenario {source} has only one size; don't ask for its full size.",
+            f"the scenario {source} has only one size",
+            "don't ask for its full size",
             code=ErrorCode.UNUSED_SETTING,
             subject="full_size",
         )
@@ -135,7 +137,9 @@ def check_used(keys: Iterable[str], scenarios: Sequence[Scenario]) -> None:
         missing = [_missing_for(key, scenario) for scenario in scenarios]
         if all(missing):
             raise ConfigError(
-                f"{key} has no effect here; leave it out, or set {missing[0]}.",
+                f"{key} has no effect here",
+                "leave it out",
+                f"set {missing[0]}",
                 code=ErrorCode.UNUSED_SETTING,
                 subject=key,
             )

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, fields, replace
 from itertools import pairwise
 
 from p2pnode.config.learning import AVERAGE
-from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
+from p2pnode.errors import ConfigError, ErrorCode, did_you_mean, with_hints
 from p2pnode.protocols.encoding import PLAIN
 from p2pnode.protocols.learning_mode import ModeSettings
 from p2pnode.protocols.modes import LEARNING_MODES, base_mode
@@ -49,7 +49,7 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
                 Attack(self.attack)
         except ValueError as error:
             raise ConfigError(
-                f"{error}; join several with +.", code=ErrorCode.UNKNOWN_NAME, subject="attack"
+                error, "join several with +", code=ErrorCode.UNKNOWN_NAME, subject="attack"
             ) from None
         for key, message in _conflicts(self):
             raise ConfigError(message, code=ErrorCode.CONFLICTING_SETTINGS, subject=key)
@@ -171,8 +171,8 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
         for key, value in self.limits.items():
             if key not in names:
                 raise ConfigError(
-                    f"unknown limit '{key}'{did_you_mean(key, names)}; see "
-                    "protocols/wire/limits.py for all limits.",
+                    f"unknown limit '{key}'{did_you_mean(key, names)}",
+                    "see protocols/wire/limits.py for all limits",
                     code=ErrorCode.UNKNOWN_NAME,
                     subject=f"limits.{key}",
                 )
@@ -187,7 +187,7 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
             return replace(LAPTOP, **changed)
         except ValueError as error:
             raise ConfigError(
-                f"{error}; change [limits].", code=ErrorCode.INVALID_VALUE, subject="limits"
+                error, "change [limits]", code=ErrorCode.INVALID_VALUE, subject="limits"
             ) from None
 
 
@@ -197,66 +197,114 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
     if has_churn and scenario.topology != "overlay" and not scenario.repair:
         yield (
             "topology",
-            "churn needs a self-repairing overlay; set topology=overlay or repair=true.",
+            with_hints(
+                "churn needs a self-repairing overlay", "set topology=overlay or repair=true"
+            ),
         )
     if scenario.repair and scenario.topology == "overlay":
-        yield "repair", "the overlay repairs itself; set a fixed topology, or leave out repair."
+        yield (
+            "repair",
+            with_hints("the overlay repairs itself", "set a fixed topology", "leave out repair"),
+        )
     if scenario.hidden and scenario.convolutional:
-        yield "convolutional", "hidden and convolutional both replace the model; leave one out."
+        yield (
+            "convolutional",
+            with_hints("hidden and convolutional both replace the model", "leave one out"),
+        )
     if scenario.with_ledger and not (scenario.same_init or scenario.pretrain_steps):
         yield (
             "same_init",
-            "a ledger needs equal initial weights; set same_init=true or pretrain_steps.",
+            with_hints(
+                "a ledger needs equal initial weights", "set same_init=true or pretrain_steps"
+            ),
         )
     if scenario.with_ledger and scenario.encoding != PLAIN:
-        yield "encoding", "the ledger modes don't send models; leave out encoding."
+        yield "encoding", with_hints("the ledger modes don't send models", "leave out encoding")
     if scenario.mode == "scalars" and scenario.device != "cpu":
-        yield "device", "scalars mode is simulated on the CPU; leave out device."
+        yield "device", with_hints("scalars mode is simulated on the CPU", "leave out device")
     if scenario.latency_ms_min > scenario.latency_ms_max:
-        yield "latency_ms_min", "latency_ms_min is above latency_ms_max; swap them."
+        yield "latency_ms_min", with_hints("latency_ms_min is above latency_ms_max", "swap them")
     if scenario.islands > scenario.nodes:
-        yield "islands", "there are more islands than nodes; lower islands."
+        yield "islands", with_hints("there are more islands than nodes", "lower islands")
     if scenario.islands_until_s > scenario.seconds:
-        yield "islands_until_s", "islands_until_s is after the end; lower it, or leave it out."
+        yield (
+            "islands_until_s",
+            with_hints("islands_until_s is after the end", "lower it", "leave it out"),
+        )
     if scenario.gone and scenario.gone_s >= scenario.seconds:
-        yield "gone_s", "the run ends before any node is gone; lower gone_s, or leave out gone."
+        yield (
+            "gone_s",
+            with_hints("the run ends before any node is gone", "lower gone_s", "leave out gone"),
+        )
     if scenario.bootstraps > scenario.nodes:
-        yield "bootstraps", "there are more bootstraps than nodes; lower bootstraps."
+        yield "bootstraps", with_hints("there are more bootstraps than nodes", "lower bootstraps")
     if scenario.honest_nodes - scenario.poisoners < scenario.bootstraps:
         yield (
             "nodes",
-            "there are too few honest nodes for the bootstraps; lower attackers, equivocators, "
-            "garblers or poisoners.",
+            with_hints(
+                "there are too few honest nodes for the bootstraps",
+                "lower attackers, equivocators, garblers or poisoners",
+            ),
         )
     if scenario.attack and scenario.with_ledger:
-        yield "attack", "attack needs mode=models or modest; in sparse mode, use outlier_kind."
+        yield (
+            "attack",
+            with_hints("attack needs mode=models or modest", "in sparse mode, use outlier_kind"),
+        )
     if scenario.attack and scenario.attackers and scenario.honest_nodes == scenario.nodes:
-        yield "attackers", "the number of attackers rounds to zero; raise attackers or nodes."
+        yield (
+            "attackers",
+            with_hints("the number of attackers rounds to zero", "raise attackers or nodes"),
+        )
     if scenario.outlier_kind and scenario.mode != "sparse":
         yield "mode", "outlier_kind needs mode=sparse."
     if scenario.is_planned and (scenario.mode == "scalars" or scenario.quiet_s):
         yield "steps", "steps and epochs need quiet_s=0, and another mode than scalars."
     if scenario.steps and scenario.epochs:
-        yield "epochs", "steps and epochs both set the plans; set epochs=0 or steps=[]."
+        yield (
+            "epochs",
+            with_hints("steps and epochs both set the plans", "set epochs=0 or steps=[]"),
+        )
     if scenario.outer_step == AVERAGE and scenario.mode != "sparse":
         yield "outer_step", "outer_step needs mode=sparse."
     if scenario.outlier_kind and scenario.outliers >= scenario.nodes:
-        yield "outliers", "all nodes would be outliers; lower outliers."
+        yield "outliers", with_hints("all nodes would be outliers", "lower outliers")
     if scenario.poisoners and not scenario.with_ledger:
-        yield "poisoners", "poisoners need a ledger; set mode to sparse or scalars, or use attack."
+        yield (
+            "poisoners",
+            with_hints("poisoners need a ledger", "set mode to sparse or scalars", "use attack"),
+        )
     if (scenario.equivocators or scenario.garblers) and not scenario.with_ledger:
-        yield "mode", "equivocators and garblers need a ledger; set mode to sparse or scalars."
+        yield (
+            "mode",
+            with_hints("equivocators and garblers need a ledger", "set mode to sparse or scalars"),
+        )
     if scenario.loss_fraction and not scenario.disaster_s:
-        yield "disaster_s", "loss_fraction needs the time of the disaster; set disaster_s."
+        yield (
+            "disaster_s",
+            with_hints("loss_fraction needs the time of the disaster", "set disaster_s"),
+        )
     if scenario.disjoint_classes and scenario.islands == 1:
-        yield "disjoint_classes", "disjoint_classes needs islands; set islands=2 or more."
+        yield (
+            "disjoint_classes",
+            with_hints("disjoint_classes needs islands", "set islands=2 or more"),
+        )
     if scenario.baseline and scenario.disjoint_classes:
-        yield "disjoint_classes", "baselines have no islands; skew the classes with alpha instead."
+        yield (
+            "disjoint_classes",
+            with_hints("baselines have no islands", "skew the classes with alpha instead"),
+        )
     if scenario.has_method and (keys := scenario.fault_keys):
         yield (
             keys[0],
-            f"the baseline {name_of(scenario.baseline)} can't simulate {', '.join(keys)}; add an "
-            "arm without faults, or use only the baselines alone and pooled.",
+            with_hints(
+                f"the baseline {name_of(scenario.baseline)} can't simulate {', '.join(keys)}",
+                "add an arm without faults",
+                "use only the baselines alone and pooled",
+            ),
         )
     if scenario.is_fast and (keys := scenario.faithful_keys):
-        yield keys[0], f"fidelity=fast can't simulate this {', '.join(keys)}; use faithful."
+        yield (
+            keys[0],
+            with_hints(f"fidelity=fast can't simulate this {', '.join(keys)}", "use faithful"),
+        )

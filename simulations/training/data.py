@@ -99,8 +99,8 @@ def require_tensors(data: Data, key: str) -> Pairs:
     """
     if not is_plain(data):
         raise ConfigError(
-            f"{key} needs data in the form of an input tensor and a target tensor; remove it for "
-            "this task.",
+            f"{key} needs data in the form of an input tensor and a target tensor",
+            "remove it for this task",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject=key,
         )
@@ -117,7 +117,8 @@ def join_data(shards: Sequence[Data]) -> Data:
         joined = iter([torch.cat(column) for column in columns])
     except (RuntimeError, ValueError) as error:
         raise ConfigError(
-            f"the nodes' data cannot be pooled ({first_line(error)}); leave that baseline out.",
+            f"the nodes' data cannot be pooled ({first_line(error)})",
+            "leave that baseline out",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="baseline",
         ) from None

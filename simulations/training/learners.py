@@ -137,8 +137,8 @@ class Learners:
         self.metric = self._choose_metric()
         if scenario.target_accuracy and not self.metric.percent:
             raise ConfigError(
-                f"target_accuracy needs an accuracy, but the task's metric is {self.metric.name}; "
-                "set target_accuracy=0.",
+                f"target_accuracy needs an accuracy, but the task's metric is {self.metric.name}",
+                "set target_accuracy=0",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="target_accuracy",
             )
@@ -367,14 +367,15 @@ def _check_models(tasks: Sequence[Task]) -> None:
     for index, node_shapes in enumerate(shapes):
         if node_shapes != shapes[0]:
             raise ConfigError(
-                f"node {index} has a model with different shapes from node 0's; build the same "
-                "architecture on every node.",
+                f"node {index} has a model with different shapes from node 0's",
+                "build the same architecture on every node",
                 code=ErrorCode.INVALID_TASK,
                 subject="task",
             )
     if len({id(task.model) for task in tasks}) < len(tasks):
         raise ConfigError(
-            "the task returns the same model for several nodes; create a new model in each call.",
+            "the task returns the same model for several nodes",
+            "create a new model in each call",
             code=ErrorCode.INVALID_TASK,
             subject="task",
         )

@@ -64,7 +64,8 @@ def _side_length(pixels: int) -> int:
     side = math.isqrt(pixels)
     if side * side != pixels:
         raise ConfigError(
-            f"an input of {pixels} values is not a square image; choose another task.",
+            f"an input of {pixels} values is not a square image",
+            "choose another task",
             code=ErrorCode.CONFLICTING_SETTINGS,
         )
     return side

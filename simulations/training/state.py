@@ -19,8 +19,9 @@ def check_optimizer_owns_model(optimizer: torch.optim.Optimizer, model: nn.Modul
         parameter for group in optimizer.param_groups for parameter in group["params"]
     ):
         raise ConfigError(
-            "the task's optimizer holds parameters of another model; set lr, or leave out hidden, "
-            "convolutional and mode.",
+            "the task's optimizer holds parameters of another model",
+            "set lr",
+            "leave out hidden, convolutional and mode",
             code=ErrorCode.INVALID_TASK,
             subject="optimizer",
         )

@@ -99,14 +99,15 @@ class TaskBuilder:
         task = make(scenario.task, shard, init, is_known=bool(shards))
         if buffer_of(task) is not None:
             raise ConfigError(
-                "simulations do not support a SampleBuffer; give the task fixed data.",
+                "simulations do not support a SampleBuffer",
+                "give the task fixed data",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="task",
             )
         if scenario.split != SPLITS[0] and not shard.splits:
             raise ConfigError(
-                f"task '{name_of(scenario.task)}' divides its data itself, without shard.split; "
-                "leave split out.",
+                f"task '{name_of(scenario.task)}' divides its data itself, without shard.split",
+                "leave split out",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="split",
             )
@@ -196,7 +197,8 @@ class TaskBuilder:
         )
         if labels.is_floating_point() and attack.data:
             raise ConfigError(
-                "an attack on labels needs a classification task; choose another task or attack.",
+                "an attack on labels needs a classification task",
+                "choose another task or attack",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="attack",
             )
@@ -253,8 +255,9 @@ def _island_samples(pairs: Pairs, island: int, islands: int) -> Pairs:
     is_local = targets % islands == island
     if targets.is_floating_point() or not is_local.any():
         raise ConfigError(
-            f"a node of island {island} has no samples of its classes; lower islands, or raise "
-            "alpha.",
+            f"a node of island {island} has no samples of its classes",
+            "lower islands",
+            "raise alpha",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="disjoint_classes",
         )

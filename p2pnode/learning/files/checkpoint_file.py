@@ -56,7 +56,8 @@ def write_checkpoint(
         return write_tensors(path, tensor_entries(tensors), metadata, beat)
     except OSError as error:
         raise DiskError(
-            f"the checkpoint can't be written to {path.parent}: {error}; free disk space.",
+            f"the checkpoint can't be written to {path.parent}: {error}",
+            "free disk space",
             subject=str(path.parent),
         ) from None
 
@@ -96,7 +97,8 @@ class CheckpointFile:
     def unreadable(self, reason: object) -> ConfigError:
         """Return the error that reports this file as damaged."""
         return ConfigError(
-            f"the saved model {self.path} can't be read: {reason}; move it away to start again.",
+            f"the saved model {self.path} can't be read: {reason}",
+            "move it away to start again",
             code=ErrorCode.DAMAGED_FILE,
             subject=str(self.path),
         )
@@ -158,8 +160,9 @@ def open_checkpoint(settings: TrainerSettings, schema: Schema) -> CheckpointFile
     if not file.fits(schema, "model"):
         raise ConfigError(
             f"the layers of task '{settings.task}' differ from those of the saved model "
-            f"{file.path}; use the original task, or move the directory {file.path.parent} away to "
-            "start over.",
+            f"{file.path}",
+            "use the original task",
+            f"move the directory {file.path.parent} away to start over",
             code=ErrorCode.CHECKPOINT_MISMATCH,
             subject=str(file.path),
         )

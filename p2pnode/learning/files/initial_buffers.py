@@ -18,7 +18,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, with_hints
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.protocols.encoding.frozen import sample_of
 from p2pnode.protocols.encoding.tensors import (
@@ -66,20 +66,27 @@ class SwarmBuffers:
         withheld = [name for name in self.withheld if not is_running_statistic(name)]
         if replaced:
             notices.append(
-                f"replaced your buffers with the swarm's: {list_names(replaced)}; to keep one that "
-                "describes your own data, pass a function as share that rejects its name"
+                with_hints(
+                    f"replaced your buffers with the swarm's: {list_names(replaced)}",
+                    "to keep one that describes your own data, pass a function as share that "
+                    "rejects its name",
+                )
             )
         if self.mismatched:
             notices.append(
-                "these buffers differ from the swarm's, and could not be replaced: "
-                f"{list_names(self.mismatched)}; build them identically on all members, for "
-                "example from the same seed"
+                with_hints(
+                    "these buffers differ from the swarm's, and could not be replaced: "
+                    f"{list_names(self.mismatched)}",
+                    "build them identically on all members, for example from the same seed",
+                )
             )
         if withheld:
             notices.append(
-                "a differentially private node sends no buffers, so these keep their local values: "
-                f"{list_names(withheld)}; if they are random, draw them from the same seed "
-                "on all members"
+                with_hints(
+                    "a differentially private node sends no buffers, so these keep their local "
+                    f"values: {list_names(withheld)}",
+                    "if they are random, draw them from the same seed on all members",
+                )
             )
         return notices
 

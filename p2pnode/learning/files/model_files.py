@@ -28,7 +28,8 @@ def write_model(state: Mapping[str, Source], path: Path, metadata: dict[str, str
         write_atomically(path, encode_file(tensor_entries(state), metadata))
     except OSError as error:
         raise ConfigError(
-            f"the model can't be written to {path}: {error}; choose a writable path.",
+            f"the model can't be written to {path}: {error}",
+            "choose a writable path",
             code=ErrorCode.UNWRITABLE_FILE,
             subject=str(path),
         ) from None

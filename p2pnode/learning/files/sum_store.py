@@ -87,7 +87,8 @@ class SumFiles:
             self._share_as_blob(description.digest)
         except OSError as error:
             raise DiskError(
-                f"the sum can't be written to {self._directory}: {error}; free disk space.",
+                f"the sum can't be written to {self._directory}: {error}",
+                "free disk space",
                 subject=str(self._directory),
             ) from None
         return description
@@ -108,8 +109,8 @@ class SumFiles:
             self._share_as_blob(digest)
         except (OSError, SumFileError) as error:
             raise ConfigError(
-                f"the ledger checkpoint {path} can't be used ({error}); restart the node, which "
-                "then fetches the shared model from its peers.",
+                f"the ledger checkpoint {path} can't be used ({error})",
+                "restart the node, which then fetches the shared model from its peers",
                 code=ErrorCode.DAMAGED_FILE,
                 subject=str(path),
             ) from None

@@ -260,8 +260,8 @@ def check_optimizer(optimizer: Optimizer) -> None:
     if any("train_mode" in group for group in optimizer.param_groups):
         raise ConfigError(
             f"the optimizer {type(optimizer).__name__} is schedule-free: it computes the model to "
-            "evaluate from its own copy of the weights, which lacks the peers' updates; use AdamW "
-            "or SGD with a learning-rate schedule",
+            "evaluate from its own copy of the weights, which lacks the peers' updates",
+            "use AdamW or SGD with a learning-rate schedule",
             code=ErrorCode.UNSUPPORTED_MODEL,
             subject="optimizer",
         )

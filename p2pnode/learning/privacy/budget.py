@@ -48,7 +48,8 @@ def import_opacus() -> None:
         import_module("opacus")
     except ModuleNotFoundError:
         raise ConfigError(
-            "private training needs opacus; run: pip install 'p2pnode[private]'",
+            "private training needs opacus",
+            "run: pip install 'p2pnode[private]'",
             code=ErrorCode.MISSING_PACKAGE,
             subject="private",
         ) from None
@@ -180,7 +181,8 @@ class Budget:
             write_atomically(self.path, add_checksum(BUDGET_FILE, json.dumps(state)))
         except OSError as error:
             raise DiskError(
-                f"the privacy budget can't be written to {self.path}: {error}; free disk space.",
+                f"the privacy budget can't be written to {self.path}: {error}",
+                "free disk space",
                 subject=str(self.path),
             ) from None
         self._saved = self.history.copy()
@@ -223,8 +225,9 @@ def open_budget(
     was_private = is_model_private or bool(history)
     if was_private and (private is None or limit < EPSILON_MAX == private.epsilon):
         raise ConfigError(
-            f"the node in {directory} was private, but private is no longer set; set it again, or "
-            "use a new data directory.",
+            f"the node in {directory} was private, but private is no longer set",
+            "set it again",
+            "use a new data directory",
             code=ErrorCode.PRIVACY_CHANGED,
             subject="private",
         )
@@ -235,8 +238,8 @@ def open_budget(
         raise _unreadable(path, "it is missing")
     if not is_model_private and (model_steps or (settings.has_run and not path.exists())):
         raise ConfigError(
-            f"the node in {directory} has trained without privacy; use a new data directory for a "
-            "differentially private node.",
+            f"the node in {directory} has trained without privacy",
+            "use a new data directory for a differentially private node",
             code=ErrorCode.PRIVACY_CHANGED,
             subject="private",
         )
@@ -257,8 +260,9 @@ def _read(path: Path) -> tuple[History, float]:
 
 def _unreadable(path: Path, reason: object) -> ConfigError:
     return ConfigError(
-        f"{path} can't be read ({reason}), and is the only record of the spent privacy budget; "
-        "restore its newest copy, or use a new data directory with a lower epsilon.",
+        f"{path} can't be read ({reason}), and is the only record of the spent privacy budget",
+        "restore its newest copy",
+        "use a new data directory with a lower epsilon",
         code=ErrorCode.DAMAGED_FILE,
         subject=str(path),
     )

@@ -19,13 +19,14 @@ def check_private_layers(model: nn.Module) -> None:
         if _mixes_samples(layer):
             raise _unsupported(
                 f"'{name}' ({type(layer).__name__}) can't be private, since it uses statistics of "
-                "several samples; keep it in evaluation mode with fixed statistics, replace it "
-                f"with GroupNorm, or {FIX_LAYERS}"
+                "several samples",
+                "keep it in evaluation mode with fixed statistics, replace it with GroupNorm",
+                FIX_LAYERS,
             )
         if getattr(layer, "max_norm", None):
             raise _unsupported(
-                f"'{name}' can't be private, since samples change its weights directly; remove its "
-                "max_norm"
+                f"'{name}' can't be private, since samples change its weights directly",
+                "remove its max_norm",
             )
 
 
@@ -35,5 +36,5 @@ def _mixes_samples(layer: nn.Module) -> bool:
     return layer.training and bool(getattr(layer, "track_running_stats", False))
 
 
-def _unsupported(message: str) -> ConfigError:
-    return ConfigError(message, code=ErrorCode.PRIVACY_UNSUPPORTED, subject="model")
+def _unsupported(message: str, *hints: str) -> ConfigError:
+    return ConfigError(message, *hints, code=ErrorCode.PRIVACY_UNSUPPORTED, subject="model")

@@ -47,9 +47,9 @@ NOISE_GRID = 1.03
 FORECAST_STEPS_MAX = 10**9
 RECORDED_SHARE_MIN = 0.8  # Steps are recorded only when they are published. Not tuned.
 UNCOUNTED = "this loop's epsilon can't be counted"
-NO_OPACUS = (
-    "private is set, but Opacus doesn't train all of this model; call its "
-    "PrivacyEngine.make_private before join."
+NO_OPACUS = with_hints(
+    "private is set, but Opacus doesn't train all of this model",
+    "call its PrivacyEngine.make_private before join",
 )
 
 
@@ -132,8 +132,8 @@ def find_step_counter(model: nn.Module) -> StepCounter | None:
         or any(getattr(hook, "grad_accumulation_allowed", False) for hook in hooks)
     ):
         raise ConfigError(
-            f"{UNCOUNTED}; call make_private once, leave its poisson_sampling on, and train with "
-            "its loader.",
+            UNCOUNTED,
+            "call make_private once, leave its poisson_sampling on, and train with its loader",
             code=ErrorCode.PRIVACY_UNSUPPORTED,
             subject="poisson_sampling",
         )
@@ -144,7 +144,8 @@ def find_step_counter(model: nn.Module) -> StepCounter | None:
         accountant = closure.get("self")
         if not (hasattr(accountant, "history") and "sample_rate" in closure):
             raise ConfigError(
-                f"{UNCOUNTED}; use the optimizer from PrivacyEngine.make_private unchanged.",
+                UNCOUNTED,
+                "use the optimizer from PrivacyEngine.make_private unchanged",
                 code=ErrorCode.PRIVACY_UNSUPPORTED,
                 subject="optimizer",
             )
@@ -235,9 +236,9 @@ class LoopBudget:
         self._other_steps = self._budget.history - counter.saved.get(self._data_dir, History())
         if counter.history and self._other_steps and not counter.saved:
             notify(
-                f"Opacus' accountant has {counter.history.total():,} steps from before join, which "
-                "count twice if they are from this node's last start; don't load an Opacus "
-                "checkpoint, since join restores the model"
+                f"Opacus' accountant has {counter.history.total():,} steps from before join, "
+                "which count twice if they are from this node's last start",
+                "don't load an Opacus checkpoint, since join restores the model",
             )
 
     @property
@@ -279,9 +280,10 @@ class LoopBudget:
         if (needed := self._epsilon_after(plan - steps)) > limit:
             raise ConfigError(
                 f"the steps from {steps:,} to {first_step:,} would be discarded, but still count "
-                f"toward epsilon, so the plan would need {math.ceil(100 * needed) / 100:g} instead "
-                f'of {limit:g}; pass resume_step="run" and start the loop at swarm.steps, or raise '
-                "epsilon",
+                f"toward epsilon, so the plan would need {math.ceil(100 * needed) / 100:g} "
+                f"instead of {limit:g}",
+                'pass resume_step="run" and start the loop at swarm.steps',
+                "raise epsilon",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="resume_step",
             )
@@ -306,8 +308,8 @@ class LoopBudget:
             if not counter.is_due:
                 if all(noise for noise, _ in counter.history):
                     notify(
-                        "an optimizer has made a step without Opacus, so the model isn't "
-                        "private; use the optimizer from make_private"
+                        "an optimizer has made a step without Opacus, so the model isn't private",
+                        "use the optimizer from make_private",
                     )
                 counter.count(noise=0, rate=1)
             counter.is_due = False

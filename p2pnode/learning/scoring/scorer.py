@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
+from p2pnode.errors import with_hints
 from p2pnode.learning.host import Host
 from p2pnode.learning.score import Score, Validation
 from p2pnode.protocols.encoding.tensors import Model
@@ -83,9 +84,10 @@ def describe_lack_of_progress(final: Score, initial: Score) -> str:
     figures = f"loss {final.loss:.3g} against {initial.loss:.3g}"
     if math.isfinite(final.accuracy + initial.accuracy):
         figures += f", accuracy {100 * final.accuracy:.1f} % against {100 * initial.accuracy:.1f} %"
-    return (
+    return with_hints(
         "on your validation data, the shared model is not clearly better than the run's initial "
-        f"weights: {figures}; during a run, `p2pnode status --swarm` shows each member's scores"
+        f"weights: {figures}",
+        "during a run, `p2pnode status --swarm` shows each member's scores",
     )
 
 

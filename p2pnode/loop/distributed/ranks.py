@@ -51,8 +51,8 @@ class Ranks:
             return cls(model) if dist.get_world_size() > 1 else None
         if "RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":
             raise ConfigError(
-                "this process is part of a distributed job; call "
-                "torch.distributed.init_process_group before p2pnode.join",
+                "this process is part of a distributed job",
+                "call torch.distributed.init_process_group before p2pnode.join",
                 code=ErrorCode.MISPLACED_CALL,
             )
         return None

@@ -207,7 +207,7 @@ class Rendezvous:
                 self._notify_waiting(call)
 
     def _notify_waiting(self, call: str) -> None:
-        notify(f"rank {self._rank} is waiting for other ranks in {call}(); {_RULES[call]}")
+        notify(f"rank {self._rank} is waiting for other ranks in {call}()", _RULES[call])
 
     # Positions
 
@@ -309,7 +309,8 @@ def _polling() -> Iterator[float]:
 
 def _mismatch(call: str, finding: str, rule: str = "") -> ConfigError:
     return ConfigError(
-        f"{call}() cannot complete on this rank: {finding}; {rule or _RULES[call]}",
+        f"{call}() cannot complete on this rank: {finding}",
+        rule or _RULES[call],
         code=ErrorCode.RANKS_OUT_OF_STEP,
         subject=call,
     )

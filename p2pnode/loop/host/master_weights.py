@@ -103,8 +103,8 @@ class MasterWeights:
         self._was_undone = None
         if self._num_undone == MAX_UNDONE_CHANGES:
             notify(
-                "each step undoes the peers' updates; if your optimizer keeps copies of the "
-                "weights, update them after step()"
+                "each step undoes the peers' updates",
+                "if your optimizer keeps copies of the weights, update them after step()",
             )
 
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 import torch
 from torch import nn
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.learning.changes import Changes
 from p2pnode.learning.forward import remember
 from p2pnode.loop.distributed.ranks import Ranks, placed_like
@@ -234,8 +234,11 @@ class SharedParameters:
         if not self._warned_layers_changed:
             self._warned_layers_changed = True
             warnings.warn(
-                "the model's layers have changed since join(), so it no longer exchanges updates; "
-                "close the swarm, and join again for a new run",
+                with_hints(
+                    "the model's layers have changed since join(), so it no longer exchanges "
+                    "updates",
+                    "close the swarm, and join again for a new run",
+                ),
                 stacklevel=2,
             )
         return True
@@ -245,8 +248,9 @@ class SharedParameters:
             name = min(unsupported)
             raise ConfigError(
                 f"'{name}' is {unsupported[name]}, but a training loop shares only float32, "
-                "bfloat16 and float16 parameters; cast the model, or train it as a task with "
-                "`p2pnode run`",
+                "bfloat16 and float16 parameters",
+                "cast the model",
+                "train it as a task with `p2pnode run`",
                 code=ErrorCode.UNSUPPORTED_MODEL,
                 subject="model",
             )
@@ -258,7 +262,7 @@ class SharedParameters:
         unfrozen = [name for name, value in parameters if value.requires_grad and name not in known]
         if unfrozen and not self.have_layers_changed():
             raise ConfigError(
-                f"'{unfrozen[0]}' was frozen or absent at join(), so peers would never receive it; "
+                f"'{unfrozen[0]}' was frozen or absent at join(), so peers would never receive it",
                 "let it require gradients during join(), and freeze it afterward until it is due",
                 code=ErrorCode.UNSUPPORTED_MODEL,
                 subject="model",

@@ -17,6 +17,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from p2pnode.errors import with_hints
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.initial_buffers import SwarmBuffers
 from p2pnode.loop.distributed.ranks import Ranks, placed_like
@@ -96,8 +97,10 @@ class UnsharedTensors:
         notices = swarm_buffers.notices() if checkpoint is None else []
         if resized:
             notices.append(
-                f"could not restore {tensors.list_names(resized)}, whose shape has changed; to "
-                "keep what it has learned, load your own checkpoint before join()"
+                with_hints(
+                    f"could not restore {tensors.list_names(resized)}, whose shape has changed",
+                    "to keep what it has learned, load your own checkpoint before join()",
+                )
             )
         return state, tuple(notices)
 

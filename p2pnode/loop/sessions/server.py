@@ -82,7 +82,8 @@ class LoopServer:
             return
         finally:
             stopped = ConfigError(
-                "the node stopped while it was starting; see node.log in its data directory",
+                "the node stopped while it was starting",
+                "see node.log in its data directory",
                 code=ErrorCode.NODE_START_FAILED,
             )
             _fail(self.restored, stopped)

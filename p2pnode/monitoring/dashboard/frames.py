@@ -171,7 +171,7 @@ def _alerts(statuses: Mapping[Path, NodeStatus | None]) -> list[dict[str, Any]]:
                 "code": ErrorCode.NOT_RUNNING,
                 "severity": Severity.ERROR,
                 "message": message,
-                "remedy": f"start it: {command('run', directory)}",
+                "hints": [f"start it with {command('run', directory)}"],
             }
         )
     return sorted(alerts, key=lambda alert: -Severity(alert["severity"]).log_level)

@@ -114,8 +114,8 @@ class DashboardServer:
         except OSError as error:
             address = f"{self._address.host}:{self._address.port or DEFAULT_PORT}"
             raise ConfigError(
-                f"the dashboard can't listen on {address} ({error.strerror or error}); choose "
-                "another address",
+                f"the dashboard can't listen on {address} ({error.strerror or error})",
+                "choose another address",
                 code=ErrorCode.CANNOT_LISTEN,
                 subject="dashboard",
             ) from None

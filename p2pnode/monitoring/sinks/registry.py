@@ -40,8 +40,9 @@ def open_sink(name: str, node: NodeInfo, target: str) -> MetricSink:
     except ModuleNotFoundError as error:
         package = (error.name or name).partition(".")[0]
         raise ConfigError(
-            f"metrics: '{name}' needs the package {package}; run pip install {package}, or leave "
-            f"'{name}' out",
+            f"metrics: '{name}' needs the package {package}",
+            f"run pip install {package}",
+            f"leave '{name}' out",
             code=ErrorCode.MISSING_PACKAGE,
             subject="metrics",
         ) from None

@@ -24,7 +24,9 @@ class WeightsAndBiases:
     def __init__(self, node: NodeInfo, target: str) -> None:
         if not os.environ.get("WANDB_MODE") and not wandb.login(prompt=False, verify=False):
             raise ConfigError(
-                "metrics: wandb has no key; run `wandb login` first, or set WANDB_MODE=offline",
+                "metrics: wandb has no key",
+                "run `wandb login` first",
+                "set WANDB_MODE=offline",
                 code=ErrorCode.INVALID_VALUE,
                 subject="metrics",
             )

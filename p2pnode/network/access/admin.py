@@ -24,14 +24,15 @@ def parse_other_peer(text: str, local_peer: PeerId) -> PeerId:
         peer = peer_from_text(text)
     except ValueError as error:
         raise ConfigError(
-            f"'{text}' is neither a member's name nor a peer id ({error}); `p2pnode peers` lists "
-            "the members",
+            f"'{text}' is neither a member's name nor a peer id ({error})",
+            "`p2pnode peers` lists the members",
             code=ErrorCode.UNKNOWN_PEER,
             subject="peer",
         ) from None
     if peer == local_peer:
         raise ConfigError(
-            "that is this node itself; give another peer's id",
+            "that is this node itself",
+            "give another peer's id",
             code=ErrorCode.INVALID_VALUE,
             subject="peer",
         )
@@ -41,8 +42,9 @@ def parse_other_peer(text: str, local_peer: PeerId) -> PeerId:
 def _check_room(access: Access) -> None:
     if access.roster.is_full:
         raise ConfigError(
-            f"the swarm is full, with {len(access.roster.members):,} members; ban members that "
-            "have left for good, or export the model and create a new swarm",
+            f"the swarm is full, with {len(access.roster.members):,} members",
+            "ban members that have left for good",
+            "export the model and create a new swarm",
             code=ErrorCode.SWARM_FULL,
         )
 
@@ -133,15 +135,16 @@ class AccessAdmin:
         peer = parse_other_peer(peer_id, access.peer)
         if not access.roster.can_ban:
             raise ConfigError(
-                f"the swarm has reached its limit of {len(access.roster.banned):,} bans; export "
-                "the model and create a new swarm",
+                f"the swarm has reached its limit of {len(access.roster.banned):,} bans",
+                "export the model and create a new swarm",
                 code=ErrorCode.SWARM_FULL,
             )
         if not (self._is_connected or force):
             raise ConfigError(
-                "nobody was banned, because no member is connected, and a ban removes everyone who "
-                "has joined without this node's knowledge; let this node connect first, or add "
-                "--force if nobody has joined since it was last online",
+                "nobody was banned, because no member is connected, and a ban removes everyone "
+                "who has joined without this node's knowledge",
+                "let this node connect first",
+                "add --force if nobody has joined since it was last online",
                 code=ErrorCode.NOT_CONNECTED,
             )
         staying = len(access.roster.members.keys() - {peer})
@@ -152,7 +155,8 @@ class AccessAdmin:
         access = self._member_access
         if not access.keyring.created:
             raise ConfigError(
-                f"only the swarm's creator can {action}; `p2pnode peers` shows who that is",
+                f"only the swarm's creator can {action}",
+                "`p2pnode peers` shows who that is",
                 code=ErrorCode.CREATOR_ONLY,
             )
         return access
@@ -162,18 +166,20 @@ class AccessAdmin:
         self._check_running()
         if isinstance(self._access, OpenAccess):
             raise ConfigError(
-                "this swarm is open, so anyone can join; turn `open` off to control access",
+                "this swarm is open, so anyone can join",
+                "turn `open` off to control access",
                 code=ErrorCode.INVALID_REQUEST,
             )
         if not self._access.keyring.keys:
             raise ConfigError(
-                "this node isn't a member yet; try again after a member has admitted it",
+                "this node isn't a member yet",
+                "try again after a member has admitted it",
                 code=ErrorCode.NOT_ADMITTED,
             )
         if self._is_banned and not self._access.keyring.created:
             raise ConfigError(
-                "this node is banned from the swarm, so its invitation admits nobody; ask the "
-                "swarm's creator",
+                "this node is banned from the swarm, so its invitation admits nobody",
+                "ask the swarm's creator",
                 code=ErrorCode.CREATOR_ONLY,
             )
         return self._access

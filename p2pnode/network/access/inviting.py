@@ -93,7 +93,8 @@ def pass_on(access: Access, routes: Routes) -> str:
         )
         return _encode_with_members(invitation, access, routes)
     raise ConfigError(
-        f"{problem}; ask the swarm's creator for a new one (`p2pnode invite`)",
+        problem,
+        "ask the swarm's creator for a new one (`p2pnode invite`)",
         code=ErrorCode.CREATOR_ONLY,
     )
 

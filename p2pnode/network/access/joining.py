@@ -22,7 +22,7 @@ from p2pnode.config.invitation import (
 )
 from p2pnode.config.public_network import PUBLIC_NETWORK_REVEALS
 from p2pnode.config.swarm_mode import AUTO
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.policy import Access, AccessChange, OpenAccess
@@ -49,7 +49,9 @@ def join_or_create(config: Config, store: Store) -> Access | OpenAccess:
     if config.open:
         if invitations:
             raise ConfigError(
-                "`open` can't be combined with an invitation; turn it off, or join by a multiaddr",
+                "`open` can't be combined with an invitation",
+                "turn it off",
+                "join by a multiaddr",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="open",
             )
@@ -71,8 +73,9 @@ def join_or_create(config: Config, store: Store) -> Access | OpenAccess:
         check_time(ring.invitation, time.time())
     if config.swarm not in (DEFAULT_SWARM, ring.swarm):
         raise ConfigError(
-            f"{store.directory} belongs to swarm '{ring.swarm}', not '{config.swarm}'; omit the "
-            "swarm's name, or choose another data directory",
+            f"{store.directory} belongs to swarm '{ring.swarm}', not '{config.swarm}'",
+            "omit the swarm's name",
+            "choose another data directory",
             code=ErrorCode.WRONG_SWARM,
             subject="swarm",
         )
@@ -125,8 +128,8 @@ def join_addresses(text: str, access: Access | OpenAccess | None) -> tuple[str, 
     invitation = decode(targets[0])
     if not isinstance(access, Access) or access.keyring.swarm_id != invitation.swarm_id:
         raise ConfigError(
-            "the invitation is for another swarm; start a second node with it, in its own data "
-            "directory",
+            "the invitation is for another swarm",
+            "start a second node with it, in its own data directory",
             code=ErrorCode.WRONG_SWARM,
             subject="join",
         )
@@ -172,7 +175,8 @@ def _longest_valid(invitations: Sequence[Invitation]) -> Invitation | None:
     """Return the invitation that stays valid longest."""
     if len({invitation.swarm_id for invitation in invitations}) > 1:
         raise ConfigError(
-            "the invitations are for different swarms, but a node joins only one; keep one",
+            "the invitations are for different swarms, but a node joins only one",
+            "keep one",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="join",
         )
@@ -189,8 +193,8 @@ def _accept_invitation(
     """Return the saved keyring if it belongs to the invitation's swarm, or else a new one."""
     if config.swarm not in (DEFAULT_SWARM, invitation.swarm):
         raise ConfigError(
-            f"the invitation is for swarm '{invitation.swarm}', not '{config.swarm}'; omit the "
-            "swarm's name",
+            f"the invitation is for swarm '{invitation.swarm}', not '{config.swarm}'",
+            "omit the swarm's name",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="swarm",
         )
@@ -199,8 +203,9 @@ def _accept_invitation(
             return ring  # Already a member, so the invitation may have expired.
         if not ring.created or len(load_roster(store, ring).members) > 1:
             raise ConfigError(
-                f"{store.directory} belongs to another swarm, '{ring.swarm}'; choose another data "
-                f"directory, or remove {key_file.FILE} there to leave that swarm",
+                f"{store.directory} belongs to another swarm, '{ring.swarm}'",
+                "choose another data directory",
+                f"remove {key_file.FILE} there to leave that swarm",
                 code=ErrorCode.WRONG_SWARM,
                 subject="data_dir",
             )
@@ -212,8 +217,8 @@ def _accept_invitation(
     config.check_loop_mode(invitation.swarm_mode)
     if config.base_mode not in (AUTO, invitation.swarm_mode):
         raise ConfigError(
-            f"swarm '{invitation.swarm}' uses mode {invitation.swarm_mode}, not "
-            f"{config.mode}; remove the mode setting",
+            f"swarm '{invitation.swarm}' uses mode {invitation.swarm_mode}, not {config.mode}",
+            "remove the mode setting",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="mode",
         )
@@ -228,8 +233,9 @@ def _accept_invitation(
 def _create_swarm(config: Config, multiaddrs: Sequence[str], store: Store) -> Keyring:
     if multiaddrs:
         raise ConfigError(
-            "a multiaddr alone does not grant access; ask a member for an invitation (`p2pnode "
-            "invite`), or set `open` if that swarm is open",
+            "a multiaddr alone does not grant access",
+            "ask a member for an invitation (`p2pnode invite`)",
+            "set `open` if that swarm is open",
             code=ErrorCode.INVITATION_REQUIRED,
             subject="join",
         )
@@ -243,8 +249,10 @@ def _create_swarm(config: Config, multiaddrs: Sequence[str], store: Store) -> Ke
     ring = keyring.create_keyring(Identity(store.seed), config.swarm, config.swarm_mode())
     _save(store, ring)
     log.info(
-        "created swarm '%s', which others join by invitation (%s); to return to an existing swarm "
-        "instead, start this node with a member's invitation",
+        with_hints(
+            "created swarm '%s', which others join by invitation (%s)",
+            "to return to an existing swarm instead, start this node with a member's invitation",
+        ),
         ring.swarm,
         command("invite", store.directory),
     )
@@ -257,8 +265,8 @@ def _save(store: Store, ring: Keyring) -> None:
     except OSError as error:
         path = store.directory / key_file.FILE
         raise ConfigError(
-            f"{path} can't be written ({error.strerror}); check its permissions and the free disk "
-            "space",
+            f"{path} can't be written ({error.strerror})",
+            "check its permissions and the free disk space",
             code=ErrorCode.UNWRITABLE_FILE,
             subject=str(path),
         ) from None

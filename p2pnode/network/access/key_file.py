@@ -49,8 +49,9 @@ def load(directory: Path) -> Keyring | None:
         return None
     except OSError as error:
         raise ConfigError(
-            f"{path} can't be read ({error.strerror}); check its permissions, or choose another "
-            "data directory",
+            f"{path} can't be read ({error.strerror})",
+            "check its permissions",
+            "choose another data directory",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None
@@ -58,7 +59,9 @@ def load(directory: Path) -> Keyring | None:
         return _parse(json.loads(remove_checksum(FILE, text)))
     except (ValueError, KeyError, TypeError, AttributeError, ConfigError):
         raise ConfigError(
-            f"{path} is damaged; restore it, or remove it and ask a member for an invitation",
+            f"{path} is damaged",
+            "restore it",
+            "remove it and ask a member for an invitation",
             code=ErrorCode.DAMAGED_FILE,
             subject=str(path),
         ) from None

@@ -52,8 +52,8 @@ def offline_access(config: Config) -> Iterator[tuple[Access, Routes]]:
     """
     if config.open or not (config.data_dir / key_file.FILE).exists():
         raise NotRunning(
-            f"no node runs in {config.data_dir}, and none has created or joined a swarm there; "
-            f"{suggest_start(config.data_dir)}"
+            f"no node runs in {config.data_dir}, and none has created or joined a swarm there",
+            *suggest_start(config.data_dir),
         )
     with contextlib.closing(Store(config.data_dir)) as store:
         ring = key_file.load(config.data_dir)

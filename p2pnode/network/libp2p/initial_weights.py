@@ -30,7 +30,7 @@ import trio
 from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.network.stream.net_stream import NetStream
 
-from p2pnode.errors import DiskError
+from p2pnode.errors import DiskError, with_hints
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.libp2p.host.host import ANSWER_S_MAX, FAULTS, temporary_stream
 from p2pnode.network.libp2p.host.shaping import ByteMeter
@@ -182,7 +182,7 @@ def _write(path: Path, pieces: Iterable[bytes]) -> None:
     except ConnectionError:
         raise
     except OSError as error:
-        message = f"{path} can't be written ({error.strerror}); free disk space"
+        message = with_hints(f"{path} can't be written ({error.strerror})", "free disk space")
         raise DiskError(message, subject=str(path)) from None
 
 

@@ -151,7 +151,7 @@ class Libp2pTransport(Transport):
 
     async def start(self, on_event: OnEvent) -> None:
         if self._loop is not None:
-            raise TransportError("this transport was started before; create a new one")
+            raise TransportError("this transport was started before", "create a new one")
         raise_file_limit(self._limits)
         self._loop = asyncio.get_running_loop()
         self._on_event = on_event
@@ -398,7 +398,8 @@ def _parse_listen_address(text: str) -> Multiaddr:
         names = [protocol.name for protocol in address.protocols()]
     except (MultiaddrError, ValueError) as error:
         raise ConfigError(
-            f"'{text}' is not a multiaddr ({error}); specify an address, {LISTEN_EXAMPLE}",
+            f"'{text}' is not a multiaddr ({error})",
+            f"specify an address, {LISTEN_EXAMPLE}",
             code=ErrorCode.INVALID_ADDRESS,
             subject="listen",
         ) from None
@@ -416,16 +417,16 @@ def _parse_announce_address(text: str, local_peer: PeerId) -> str:
     try:
         if separator and peer_from_text(peer_id) != local_peer:
             raise ConfigError(
-                f"'{text}' has a peer id other than this node's, {peer_text(local_peer)}; remove "
-                "its /p2p/ part",
+                f"'{text}' has a peer id other than this node's, {peer_text(local_peer)}",
+                "remove its /p2p/ part",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="announce",
             )
         return str(Multiaddr(location if separator else text))
     except (MultiaddrError, ValueError) as error:
         raise ConfigError(
-            f"'{text}' is not a multiaddr to announce ({error}); specify an address, "
-            f"{LISTEN_EXAMPLE}",
+            f"'{text}' is not a multiaddr to announce ({error})",
+            f"specify an address, {LISTEN_EXAMPLE}",
             code=ErrorCode.INVALID_ADDRESS,
             subject="announce",
         ) from None
@@ -438,8 +439,8 @@ def _parse_relay_address(text: str) -> str:
         return f"{Multiaddr(location)}{separator}{peer_id}"
     except (MultiaddrError, ValueError) as error:
         raise ConfigError(
-            f"invalid via value '{text}': not a relay's address ({error}); use the address that "
-            "the relay prints",
+            f"invalid via value '{text}': not a relay's address ({error})",
+            "use the address that the relay prints",
             code=ErrorCode.INVALID_ADDRESS,
             subject="via",
         ) from None

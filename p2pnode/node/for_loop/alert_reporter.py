@@ -11,10 +11,11 @@ from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 
-from p2pnode.errors import redact
+from p2pnode.errors import redact, split_hints, with_hints
 from p2pnode.ipc.calls import NodeEvent, Notice
 from p2pnode.network import fault_log
 from p2pnode.node.report_log import adoption_log
+from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.protocols.wire.quoting import list_names
 from p2pnode.status import alerts
 from p2pnode.status.alerts import Alert, AlertCode, Severity
@@ -55,12 +56,16 @@ class AlertReporter:
         self._shown_partners: set[str] = set()
         self._has_shown_no_peers = False  # Since the node last had a peer.
         self._polls_without_name = 0
+        self._is_planned = False
 
     def on_status(self, status: NodeStatus) -> None:
-        """Report new partners."""
-        if status.peers:
-            self._has_shown_no_peers = False
-            self._show_partners(status)  # Without a peer, updates are only replayed from the disk.
+        """Report new partners in an open-ended run. A planned run's last line names them all."""
+        self._is_planned = bool(status.progress)
+        if not status.peers:  # Updates are then only replayed from the disk.
+            return
+        self._has_shown_no_peers = False
+        if not self._is_planned:
+            self._show_partners(status)
 
     def on_alert(self, alert: Alert, *, expects_peers: bool) -> None:
         """Show an alert that has just appeared, unless it would be a repetition.
@@ -87,18 +92,19 @@ class AlertReporter:
             return
         if record.levelno < logging.WARNING or record.name in _SKIPPED_LOGGERS:
             return
-        text = redact(record.getMessage()).partition("\n")[0]
+        message, hints = split_hints(redact(record.getMessage()))
+        text = message.partition("\n")[0]
         pattern = _FIGURE.sub("", text)
         if pattern in self._shown_warnings or len(self._shown_warnings) >= LOGGED_WARNINGS_MAX:
             return
         self._shown_warnings.add(pattern)
         severity = Severity.WARNING if record.levelno < logging.ERROR else Severity.ERROR
-        self._show(f"{severity}: {text}")
+        self._show(with_hints(f"{severity}: {text}", *hints))
         if len(self._shown_warnings) == LOGGED_WARNINGS_MAX:
             self._show(f"further warnings, except for alerts, are only in {self._log_path}")
 
     def _show(self, text: str) -> None:
-        self._send(Notice(text))
+        self._send(Notice(*split_hints(text)))
 
     def _show_partners(self, status: NodeStatus) -> None:
         if len(self._shown_partners) >= PARTNERS_MAX:
@@ -123,6 +129,8 @@ class AlertReporter:
             return expects_peers and self._has_new_subject(alert, PARTNERS_MAX)
         if alert.code in (AlertCode.RUN_WAITING, AlertCode.MEMBER_OFFLINE):
             return False  # The loop shows its own waits, and an absence once it affects the model.
+        if self._is_planned and alert.subject == HoldReason.OUTAGE:
+            return False  # The loop shows whom it waits for.
         if alert.code is AlertCode.UPNP_FAILED:
             return False  # This is common. If it limits an invitation, that has its own warning.
         if alert.severity is Severity.INFO:

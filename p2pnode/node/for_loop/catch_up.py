@@ -10,7 +10,7 @@ import asyncio
 import time
 
 from p2pnode.config.config import Config, command
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.startup.patience import (
     CONNECT_S_MAX,
@@ -62,7 +62,8 @@ class CatchUp:
             self._check_run_is_open(core)
             activity = describe_missing(entry.notice, core.visitors, present, wanted)
             if self._config.steps:
-                activity += f"; {command('proceed', self._config.data_dir)} starts without them"
+                proceed = command("proceed", self._config.data_dir)
+                activity = with_hints(activity, f"to start without them, run {proceed}")
             patience.check(activity, (present,))
             await asyncio.sleep(POLL_INTERVAL_S)
 
@@ -115,16 +116,18 @@ class CatchUp:
         check_not_refused(self._driver)
         if any(self._entry.notice.run in each.notice.finished for each in core.visitors):
             raise ConfigError(
-                "the other members finished the run while this member was joining it; start again, "
-                "and have all members wait for each other before they train",
+                "the other members finished the run while this member was joining it",
+                "start again, and have all members wait for each other before they train",
                 code=ErrorCode.JOIN_REFUSED,
             )
 
     def _check_updates(self, core: CoreStatus, ledger: LedgerStatus, patience: Patience) -> None:
         if ledger.adoptions > ADOPTIONS_MAX:
             raise ConfigError(
-                "could not join, because the shared model changes faster than this link downloads "
-                "it; use a faster link, or join before the other members train",
+                "could not join, because the shared model changes faster than this link "
+                "downloads it",
+                "use a faster link",
+                "join before the other members train",
                 code=ErrorCode.JOIN_TIMED_OUT,
             )
         if not core.active_count:

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 from p2pnode.config.config import Config
+from p2pnode.errors import with_hints
 from p2pnode.ipc.disclosure import disclosed_round
 from p2pnode.ipc.errors import TrainerError, log_level_for
 from p2pnode.ipc.messages import Ready
@@ -83,8 +84,11 @@ class JobRunner:
             log.info("private: %s", describe_privacy_spent(ready.spent))
             if not ready.spent.history:
                 log.warning(
-                    "this node starts with an unspent privacy budget; if its data was used for "
-                    "training in another data directory, stop it and copy %s from there",
+                    with_hints(
+                        "this node starts with an unspent privacy budget",
+                        "if its data was used for training in another data directory, stop it "
+                        "and copy %s from there",
+                    ),
                     BUDGET_FILE,
                 )
 

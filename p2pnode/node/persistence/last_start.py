@@ -16,6 +16,7 @@ from pathlib import Path
 from p2pnode.config.config import Config, config_key
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import toml_value
+from p2pnode.errors import with_hints
 from p2pnode.storage.durable import write_atomically
 
 log = logging.getLogger(__name__)
@@ -45,7 +46,7 @@ def warn_of_dropped_settings(config: Config) -> None:
     """Log the result of `dropped_settings`, if there is any."""
     if lines := dropped_settings(config):
         log.warning(
-            "the previous start used %s; pass it again, or write it into %s",
+            with_hints("the previous start used %s", "pass it again", "write it into %s"),
             ", ".join(lines),
             config.data_dir / CONFIG_FILE,
         )

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from p2pnode.protocols.wire.identity import PeerId, peer_text
+from p2pnode.protocols.wire.identity import PeerId
 
 NAMED_MAX = 4  # Peers named per line.
 LINE_S = 60.0  # Between lines.
@@ -20,9 +20,18 @@ class LearningLog:
         metric: Name of the task's metric.
         is_share: True if that metric is a fraction, which is then shown as a percentage.
         is_admitted: Returns False while no member has admitted the node.
+        name_of: Returns a member's name.
     """
 
-    def __init__(self, *, metric: str, is_share: bool, is_admitted: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        *,
+        metric: str,
+        is_share: bool,
+        is_admitted: Callable[[], bool],
+        name_of: Callable[[PeerId], str],
+    ) -> None:
+        self._name_of = name_of
         self._is_admitted = is_admitted
         self._metric = metric
         self._is_share = is_share
@@ -40,7 +49,7 @@ class LearningLog:
 
     def record_merge(self, authors: Iterable[PeerId]) -> None:
         """Log the first merge since startup."""
-        names = [peer_text(author) for author in authors] if not self._has_merged else []
+        names = [self._name_of(author) for author in authors] if not self._has_merged else []
         if names:
             self._has_merged = True
             others = f" and {len(names) - NAMED_MAX} others" if len(names) > NAMED_MAX else ""

@@ -24,7 +24,7 @@ from typing import Any, TypeVar
 
 from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import Ready, TrainerSettings
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder
@@ -237,7 +237,9 @@ class NodeBuilder:
         if not LEARNING_MODES[mode].exchanges_models:
             raise ConfigError(
                 f"mode {mode} needs an invitation, because all members must start from the "
-                "creator's weights; turn `open` off, or use mode models",
+                "creator's weights",
+                "turn `open` off",
+                "use mode models",
                 code=ErrorCode.UNSUITABLE_MODE,
                 subject="open",
             )
@@ -260,8 +262,8 @@ class NodeBuilder:
             saved_state = await asyncio.to_thread(recover, store, blobs, self._config.bounds)
         except OSError as error:
             raise ConfigError(
-                f"{blobs.directory} can't be used ({error.strerror}); remove it or choose another "
-                "data directory",
+                f"{blobs.directory} can't be used ({error.strerror})",
+                "remove it or choose another data directory",
                 code=ErrorCode.UNUSABLE_DATA_DIR,
             ) from None
         self._stack.callback(self._remove_blobs)
@@ -285,7 +287,9 @@ class NodeBuilder:
             if access.status is AccessState.JOINING:
                 _log_joining(access)
         if access.status is AccessState.WAITING:
-            log.warning("this node has lost the swarm's keys; start it with an invitation")
+            log.warning(
+                with_hints("this node has lost the swarm's keys", "start it with an invitation")
+            )
         return access
 
     def _watch_access(self, access: Access, disk: DiskWriter) -> None:
@@ -433,6 +437,7 @@ class NodeBuilder:
             metric=ready.metric,
             is_share=ready.is_share,
             is_admitted=lambda: member.access.status.is_admitted,
+            name_of=self._driver.name_of,
         )
         history = HistoryWriter(services.info, run.directory, learning_log)
         self._stack.push_async_callback(history.write)

@@ -197,7 +197,8 @@ def _reporting_damaged_ledger(store: Store) -> Iterator[None]:
         yield
     except ValueError as error:
         raise ConfigError(
-            f"the ledger in {store.checkpoints.directory.with_name(LEDGER_FILE)} "
-            f"is inconsistent ({error}); move that file away, and peers will resend its content",
+            f"the ledger in {store.checkpoints.directory.with_name(LEDGER_FILE)} is inconsistent "
+            f"({error})",
+            "move that file away, and peers will resend its content",
             code=ErrorCode.DAMAGED_FILE,
         ) from None

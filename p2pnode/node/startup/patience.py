@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from p2pnode.config.units import format_size
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, split_hints
 from p2pnode.node.reporting.visitors import describe_visitor
 from p2pnode.notices import printable
 from p2pnode.protocols.core.status import DownloadStatus
@@ -57,18 +57,23 @@ class Patience:
         if progress > self._progress:
             self._progress = progress
             self._deadline = now + self._timeout_s
+        activity, own_hints = split_hints(activity)
         activity = printable(activity)
         if now > self._deadline:
             raise ConfigError(
-                f"could not join after {self._timeout_s:g} s without progress while {activity}; "
-                "check that the other members are running, or raise timeout_s",
+                f"could not join after {self._timeout_s:g} s without progress while {activity}",
+                *map(printable, own_hints or ["check that the other members are running"]),
+                "raise timeout_s",
                 code=ErrorCode.JOIN_TIMED_OUT,
                 subject="timeout_s",
             )
         if now >= self._next_notice_at and activity != self._notice:
             states_limit = not self._notice and math.isfinite(self._timeout_s)
             limit = f" (gives up after {self._timeout_s:g} s without progress)"
-            self._notify(activity + limit if states_limit else activity, *hints)
+            self._notify(
+                activity + limit if states_limit else activity,
+                *map(printable, (*own_hints, *hints)),
+            )
             self._notice = activity
             self._next_notice_at = now + NOTICE_INTERVAL_S
 

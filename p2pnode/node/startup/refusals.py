@@ -44,7 +44,8 @@ def explain(refusal: Refuse, run: Run | None, stated: Stated, data_dir: Path) ->
 def has_ended(run: Run) -> ConfigError:
     """Return the error for `Recall`. A script catches it, and loads the model from its subject."""
     return ConfigError(
-        with_hints(f"the run '{run.label}' has ended", TRAIN_TASK_ON_HINT),
+        f"the run '{run.label}' has ended",
+        TRAIN_TASK_ON_HINT,
         code=ErrorCode.RUN_FINISHED,
         subject=str(run.directory),
     )

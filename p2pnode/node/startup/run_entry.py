@@ -382,7 +382,7 @@ class RunEntry:
         return [
             f"waiting for the interrupted run's {others}; it starts over if all come at step 0",
             "start the scripts at the other sites",
-            *([] if core.visitors else [f"the run may have ended: {GET_FINAL_MODEL}"]),
+            *([] if core.visitors else [GET_FINAL_MODEL]),
             f"to continue from its old weights instead, run {proceed}",
         ]
 
@@ -483,7 +483,9 @@ class RunEntry:
                 problem = "an open-ended run, in which members have no number of steps"
                 remedy = "pass steps=math.inf" if self._is_loop else "leave out --steps"
             raise ConfigError(
-                f"{printable(visitor.name)} is in {problem}; {remedy}, or name another run",
+                f"{printable(visitor.name)} is in {problem}",
+                remedy,
+                "name another run",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="steps",
             )
@@ -502,7 +504,8 @@ class RunEntry:
         result = await self._fetch(is_header_only=False)
         if result is FetchResult.UNAVAILABLE and self._order.run:
             raise ConfigError(
-                "the model to which the swarm was rolled back did not arrive; start again",
+                "the model to which the swarm was rolled back did not arrive",
+                "start again",
                 code=ErrorCode.JOIN_TIMED_OUT,
             )
         if result is FetchResult.UNAVAILABLE:
@@ -526,8 +529,8 @@ class RunEntry:
             result = await self._download(self._transport, peer, request)
             if result is FetchResult.TOO_LARGE:
                 raise ConfigError(
-                    f"the run's model is larger than limits '{self._config.limits}' allow; use "
-                    "the same limits as the other members",
+                    f"the run's model is larger than limits '{self._config.limits}' allow",
+                    "use the same limits as the other members",
                     code=ErrorCode.MODEL_EXCEEDS_LIMITS,
                     subject="limits",
                 )
@@ -633,7 +636,9 @@ class RunEntry:
         if is_spent and self._is_loop and not (self.has_leader or self.is_resumed):
             raise ConfigError(
                 "this member has spent its privacy budget, which holds across runs, so it can't "
-                "supply initial weights; let another member start the run, or raise epsilon",
+                "supply initial weights",
+                "let another member start the run",
+                "raise epsilon",
                 code=ErrorCode.PRIVACY_CHANGED,
                 subject="private",
             )

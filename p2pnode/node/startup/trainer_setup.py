@@ -37,8 +37,8 @@ def default_trainer_factory(
     """Return the trainer factory. A misspelled task fails here, before a swarm is created."""
     if task == CUSTOM_LOOP:
         raise ConfigError(
-            "only p2pnode.join() can start the node of a training loop; to keep a member online, "
-            "call join() without steps, as in examples/loops/always_on.py",
+            "only p2pnode.join() can start the node of a training loop",
+            "to keep a member online, call join() without steps, as in examples/loops/always_on.py",
             code=ErrorCode.INVALID_VALUE,
             subject="task",
         )
@@ -87,7 +87,8 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
     """
     if ready.buffer is not None and config.base_mode not in ("sparse", "models"):
         raise ConfigError(
-            f"mode {config.mode} doesn't support a SampleBuffer; use sparse or models",
+            f"mode {config.mode} doesn't support a SampleBuffer",
+            "use sparse or models",
             code=ErrorCode.UNSUITABLE_MODE,
             subject="mode",
         )
@@ -100,7 +101,8 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
             advice = f"set limits to laptop, or {advice}"
         raise ConfigError(
             f"the shared parameters take {format_size(size)}, and limits '{config.limits}' allow "
-            f"{format_size(config.bounds.model_bytes_max)}; {advice}",
+            f"{format_size(config.bounds.model_bytes_max)}",
+            advice,
             code=ErrorCode.MODEL_EXCEEDS_LIMITS,
             subject="limits",
         )

@@ -82,8 +82,8 @@ class ChildProcess:
         """
         if getattr(sys.modules["__main__"].__spec__, "name", None) == program:
             raise ConfigError(
-                "the task's file starts a node when it is imported; put that part under if "
-                "__name__ == '__main__'.",
+                "the task's file starts a node when it is imported",
+                "put that part under if __name__ == '__main__'",
                 code=ErrorCode.TRAINER_UNAVAILABLE,
                 subject="task",
             )

@@ -144,7 +144,8 @@ class TrainerSupervisor:
     async def _ask_unless_restarting(self, request: Request[Result]) -> Result:
         """Carry out a request whose caller can't wait for a new child. It is never repeated."""
         restarting = TrainerError(
-            "the training process is restarting; try again in a few seconds",
+            "the training process is restarting",
+            "try again in a few seconds",
             code=ErrorCode.TRAINER_RESTARTING,
         )
         if self._restarting.is_set() and self._requests.is_busy:

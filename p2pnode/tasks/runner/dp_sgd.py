@@ -65,22 +65,23 @@ def resolve_private(
     if buffer_of(task) is not None:
         raise _unsupported(
             "private",
-            "a privacy budget requires a fixed data set, but a SampleBuffer changes; train on "
-            "fixed data, or remove the private setting",
+            "a privacy budget requires a fixed data set, but a SampleBuffer changes",
+            "train on fixed data",
+            "remove the private setting",
         )
     if task.reward or not uses_gradients:
         raise _unsupported(
             "mode",
-            "scalars mode can't be private, because it computes no per-sample gradients; use a "
-            "loss and sparse mode.",
+            "scalars mode can't be private, because it computes no per-sample gradients",
+            "use a loss and sparse mode",
         )
     trained = trained_parameters(task.model)
     # Trials take steps without noise, which must not remain in the optimizer's state.
     if task.optimizer(trained) is task.optimizer(trained):
         raise _unsupported(
             "optimizer",
-            "a private task needs a new optimizer at each call; pass a function that creates it "
-            "from the parameters.",
+            "a private task needs a new optimizer at each call",
+            "pass a function that creates it from the parameters",
         )
     _check_layers(task.model.train())
     return private
@@ -132,13 +133,14 @@ class DpSgdSteps(LocalSteps):
             raise _unsupported(
                 "optimizer",
                 f"{type(self.optimizer).__name__} can't be private, since it evaluates each batch "
-                "more than once; use SGD or Adam.",
+                "more than once",
+                "use SGD or Adam",
             )
         if not (budget.history or self.noise):
             private = budget.private
             raise ConfigError(
-                f"no noise level keeps {private.steps} steps within epsilon {private.epsilon:g}; "
-                "use fewer steps.",
+                f"no noise level keeps {private.steps} steps within epsilon {private.epsilon:g}",
+                "use fewer steps",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="private.steps",
             )
@@ -390,15 +392,16 @@ def _describe_fault(error: Exception) -> str:
     return str(error) if is_explained else f"failed {failure_location(error)}"
 
 
-def _unsupported(subject: str, message: str) -> ConfigError:
-    return ConfigError(message, code=ErrorCode.PRIVACY_UNSUPPORTED, subject=subject)
+def _unsupported(subject: str, message: str, *hints: str) -> ConfigError:
+    return ConfigError(message, *hints, code=ErrorCode.PRIVACY_UNSUPPORTED, subject=subject)
 
 
 def _refusal(reason: str) -> ConfigError:
     return _unsupported(
         "model",
-        f"Opacus can't train this task, because {reason}; use layers that have the batch first and "
-        "no inplace=True, and a model and a loss that treat each sample separately",
+        f"Opacus can't train this task, because {reason}",
+        "use layers that have the batch first and no inplace=True, and a model and a loss that "
+        "treat each sample separately",
     )
 
 
@@ -410,13 +413,13 @@ def _check_layers(model: nn.Module) -> None:
     check_private_layers(model)
     if errors := ModuleValidator.validate(model):
         reason = str(errors[0]).partition(". ")[0]
-        raise _unsupported("model", f'Opacus refuses this model ("{reason}"); {FIX_LAYERS}')
+        raise _unsupported("model", f'Opacus refuses this model ("{reason}")', FIX_LAYERS)
     for name, value in model.named_parameters():
         if value.requires_grad and value.dtype not in (torch.float32, torch.float64):
             raise _unsupported(
                 "model",
-                f"'{name}' can't be private, since Opacus would clip its gradient in "
-                f"{value.dtype}; keep trained parameters in float32.",
+                f"'{name}' can't be private, since Opacus would clip its gradient in {value.dtype}",
+                "keep trained parameters in float32",
             )
 
 

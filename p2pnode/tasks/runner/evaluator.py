@@ -109,8 +109,9 @@ class ModelEvaluator:
             size = sum(value.numel() * numpy_dtype(value).itemsize for value in state.values())
             if size > PAYLOAD_BYTES_MAX:
                 raise ConfigError(
-                    f"the model exceeds {format_size(PAYLOAD_BYTES_MAX)}, the limit for weights in "
-                    "memory; use export",
+                    f"the model exceeds {format_size(PAYLOAD_BYTES_MAX)}, the limit for weights "
+                    "in memory",
+                    "use export",
                     code=ErrorCode.MODEL_EXCEEDS_LIMITS,
                 )
             # Copies, because safetensors refuses tensors that share memory.

@@ -33,7 +33,8 @@ def learner_for(mode: str) -> type[Learner]:
     """Return the learner of a mode other than "auto", or raise ConfigError."""
     if mode not in LEARNERS:
         raise ConfigError(
-            f"there is no learner for mode '{mode}'; choose from {', '.join(LEARNERS)}",
+            f"there is no learner for mode '{mode}'",
+            f"choose from {', '.join(LEARNERS)}",
             code=ErrorCode.UNKNOWN_NAME,
             subject="mode",
         )

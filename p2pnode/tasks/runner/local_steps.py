@@ -141,7 +141,8 @@ class LocalSteps:
             if self._wants_closure and (self.task.accumulate > 1 or self.task.precision == "fp16"):
                 raise ConfigError(
                     f"{type(self._optimizer).__name__} can't be used with accumulate or precision "
-                    "'fp16'; remove those options.",
+                    "'fp16'",
+                    "remove those options",
                     code=ErrorCode.CONFLICTING_SETTINGS,
                     subject="optimizer",
                 )

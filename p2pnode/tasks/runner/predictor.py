@@ -47,7 +47,7 @@ class Predictor:
         parts = torch.split(self._converted(batch), batch_size)
         outputs = torch.cat([self._forward(part) for part in parts])
         if outputs.nbytes > PAYLOAD_BYTES_MAX:
-            raise invalid_sample("inputs", "the outputs are too large; pass fewer samples")
+            raise invalid_sample("inputs", "the outputs are too large", "pass fewer samples")
         return save({ARRAY_KEY: outputs[0] if is_one_sample else outputs})
 
     def _check_shape(self, batch: Tensor, *, given: torch.Size) -> None:

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 import torch
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.ipc.messages import (
     DescribeLackOfProgress,
     Evaluation,
@@ -70,9 +70,11 @@ from p2pnode.user_code.task_names import BUILT_IN
 
 Round = TypeVar("Round", ModelTrained, StepsTaken)
 
-LOSS_REPLACED = (
-    "training with plain cross-entropy, because BalancedCrossEntropy defeats the drift correction "
-    "of sparse mode; change the task's loss, or set mode to models to keep it"
+LOSS_REPLACED = with_hints(
+    "training with plain cross-entropy, because BalancedCrossEntropy defeats the drift "
+    "correction of sparse mode",
+    "change the task's loss",
+    "set mode to models to keep it",
 )
 
 
@@ -130,7 +132,8 @@ class TaskSession(Session):
         buffer = buffer_of(task)
         if buffer is not None and not uses_gradients:
             raise ConfigError(
-                f"mode {settings.mode} doesn't support a SampleBuffer; use sparse or models",
+                f"mode {settings.mode} doesn't support a SampleBuffer",
+                "use sparse or models",
                 code=ErrorCode.UNSUITABLE_MODE,
                 subject="mode",
             )

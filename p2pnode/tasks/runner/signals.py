@@ -94,7 +94,8 @@ class DataSignals:
             ConfigError: The node is private.
         """
         raise ConfigError(
-            "this mode can't be private, since it reads losses directly; use sparse updates.",
+            "this mode can't be private, since it reads losses directly",
+            "use sparse updates",
             code=ErrorCode.PRIVACY_UNSUPPORTED,
             subject="mode",
         )

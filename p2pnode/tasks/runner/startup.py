@@ -153,7 +153,8 @@ def make_baseline(
     trained = {id(parameter) for parameter in trained_parameters(model)}
     if any(id(parameter) in trained for parameter in twin.model.parameters()):
         raise ConfigError(
-            "evaluate_alone needs a second model; create the model inside the task's function.",
+            "evaluate_alone needs a second model",
+            "create the model inside the task's function",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="evaluate_alone",
         )
@@ -224,6 +225,7 @@ def offer_model(
         return OfferedModel(schema, encoding, blobs, weights, known)
     except OSError as error:
         raise DiskError(
-            f"the model can't be written to {blobs}: {error}; free disk space.",
+            f"the model can't be written to {blobs}: {error}",
+            "free disk space",
             subject=str(blobs),
         ) from None

@@ -48,23 +48,23 @@ def find_config(
     """
     if directory is None:
         if task.scalars is None:
-            raise _unusable("an open swarm has no creator to calibrate a ScalarsConfig; pass one")
+            raise _unusable("an open swarm has no creator to calibrate a ScalarsConfig", "pass one")
         return task.scalars
     headers = [directory / name for name in (INITIAL_WEIGHTS_FILE, METADATA_FILE)]
     header = next(filter(Path.exists, headers), None)
     if header is None:
         if is_guest and task.scalars is None:
             raise ConfigError(
-                "no member has sent the run's step sizes, which the swarm's creator calibrates; "
+                "no member has sent the run's step sizes, which the swarm's creator calibrates",
                 "start again once a member of the run is online",
                 code=ErrorCode.JOIN_TIMED_OUT,
             )
         return task.scalars or calibrate_task(task, samples, _with_progress(beat))
     config = _read_config(header) or task.scalars
     if config is None:
-        raise _unusable(f"the run has no valid step sizes for scalars mode; {NEW_RUN_HINT}")
+        raise _unusable("the run has no valid step sizes for scalars mode", NEW_RUN_HINT)
     if task.scalars not in (None, config):
-        raise _unusable(f"the run uses {config}; remove scalars from your task, or {NEW_RUN_HINT}")
+        raise _unusable(f"the run uses {config}", "remove scalars from your task", NEW_RUN_HINT)
     return config
 
 
@@ -105,8 +105,9 @@ def calibrate_task(
         return calibrate(task.model, losses)
     except ValueError as error:
         raise _unusable(
-            f"the step sizes can't be calibrated ({error}); use a finer-grained reward or a larger "
-            "batch_size, or pass scalars=ScalarsConfig(...)"
+            f"the step sizes can't be calibrated ({error})",
+            "use a finer-grained reward or a larger batch_size",
+            "pass scalars=ScalarsConfig(...)",
         ) from None
 
 
@@ -123,5 +124,5 @@ def _read_config(path: Path) -> ScalarsConfig | None:
     return None
 
 
-def _unusable(message: str) -> ConfigError:
-    return ConfigError(message, code=ErrorCode.UNSUITABLE_MODE, subject="scalars")
+def _unusable(message: str, *hints: str) -> ConfigError:
+    return ConfigError(message, *hints, code=ErrorCode.UNSUITABLE_MODE, subject="scalars")

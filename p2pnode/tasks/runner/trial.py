@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.forward import call_model, evaluating
 from p2pnode.learning.random_state import keeping_random_state
@@ -71,7 +71,8 @@ def try_task(
     """
     if task.reward:
         raise ConfigError(
-            f"task '{name}' has a reward instead of a differentiable loss; set mode to scalars.",
+            f"task '{name}' has a reward instead of a differentiable loss",
+            "set mode to scalars",
             code=ErrorCode.UNSUITABLE_MODE,
             subject="reward",
         )
@@ -111,7 +112,7 @@ def _try_step(name: str, local: LocalSteps) -> tuple[float, float]:
 
 
 def _untrainable(name: str, reason: str) -> ConfigError:
-    message = f"task '{name}' can't be trained: {reason}; fix the task."
+    message = with_hints(f"task '{name}' can't be trained: {reason}", "fix the task")
     return ConfigError(message, code=ErrorCode.TRIAL_FAILED, subject="task")
 
 
@@ -140,7 +141,8 @@ def try_metric(
             return accumulator.compute()
     except NotANumber as error:
         raise ConfigError(
-            f"task '{name}': metric returns {describe_type(error.value)}; return one number.",
+            f"task '{name}': metric returns {describe_type(error.value)}",
+            "return one number",
             code=ErrorCode.TRIAL_FAILED,
             subject="metric",
         ) from None
@@ -149,8 +151,8 @@ def try_metric(
         if "does not require grad" in str(error):
             remedy = "use torch.enable_grad(), because evaluation runs under torch.no_grad()"
         raise ConfigError(
-            f"task '{name}' can't be evaluated: its metric failed {failure_location(error)}; "
-            f"{remedy}.",
+            f"task '{name}' can't be evaluated: its metric failed {failure_location(error)}",
+            remedy,
             code=ErrorCode.TRIAL_FAILED,
             subject="metric",
         ) from error

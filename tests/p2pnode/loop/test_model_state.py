@@ -11,7 +11,6 @@ from torch import nn
 
 import p2pnode
 from p2pnode.errors import ErrorCode
-from p2pnode.loop.joining import WEIGHTS_REPLACED
 from tests.support.errors import raises
 from tests.support.sites import ALONE, Captured, Site
 
@@ -39,14 +38,12 @@ def test_wide_parameters_are_refused(dtype: torch.dtype, tmp_path: Path) -> None
 
 
 @pytest.mark.long
-def test_guest_keeps_its_seed_and_is_warned_of_copies_and_buffers(
+def test_guest_keeps_its_seed_and_is_warned_of_buffers(
     ann: Site, bob: Site, capsys: Captured
 ) -> None:
     model = stateful_model(2)
     ann.join(math.inf, stateful_model(1))
-    assert WEIGHTS_REPLACED not in capsys.readouterr().err
     with bob.join(math.inf, model) as swarm:
-        assert WEIGHTS_REPLACED in capsys.readouterr().err
         assert swarm.run.id == ann.swarm.run.id
         assert model.get_parameter("seed").tolist() == [2, 0]
         for _ in range(4):

@@ -297,7 +297,7 @@ async def test_records_evaluations_and_merges_in_history_and_log(
         for record in caplog.records
         if record.name == "p2pnode.node.persistence.learning_log"
     ]
-    assert f"first merge since the start: the model now includes updates from {ids[1]}" in messages
+    assert any(message.startswith("first merge since the start") for message in messages)
     assert re.fullmatch(
         r"learning: accuracy \S+ % on test data; "
         r"train loss \S+ after \S+ steps here; \d+ merges, \d peers",

@@ -78,13 +78,26 @@ function drawCondition(frame) {
   const others = found.filter((alert) => alert !== first);
   $("condition").dataset.severity = first?.severity ?? "ok";
   const who = (alert) => (frame.nodes.length > 1 && alert.node ? `${alert.node}: ` : "");
-  const remedy = (alert) => (alert.remedy ? `; ${alert.remedy}` : "");
   const code = (alert) => (alert.code ? ` [${alert.code}]` : "");
-  const describe = (alert) => `${who(alert)}${alert.message}${remedy(alert)}${code(alert)}`;
+  const describe = (alert) => `${who(alert)}${alert.message}${code(alert)}`;
   const fine = store.isSimulation ? "All checks pass" : frame.nodes.length ? "No problems" : "The nodes are starting";
   const more = first ? `and ${others.length} more` : `${others.length} ${others.length === 1 ? "note" : "notes"}`;
   text("condition-text", `${first ? describe(first) : fine}${others.length ? ` (${more})` : ""}`);
-  keep($("alerts"), others, describe, () => document.createElement("li"), (line, alert) => (line.textContent = describe(alert)));
+  const key = (alert) => [describe(alert), ...(alert.hints ?? [])].join("\n");
+  keep($("hints"), first?.hints ?? [], (hint) => hint, () => document.createElement("p"), drawHint);
+  keep($("alerts"), others, key, () => document.createElement("li"), (line, alert) => {
+    if (line.hasChildNodes()) return;
+    line.append(describe(alert), ...(alert.hints ?? []).map((hint) => drawHint(document.createElement("p"), hint)));
+  });
+}
+
+/** Fill an empty paragraph with a hint. One click selects a command in it, which is between backticks. */
+function drawHint(paragraph, hint) {
+  if (paragraph.hasChildNodes()) return paragraph; // Drawing it again would end a selection.
+  const asCode = (command) => Object.assign(document.createElement("code"), { textContent: command });
+  paragraph.className = "hint";
+  paragraph.append(...hint.split("`").map((part, index) => (index % 2 ? asCode(part) : part)));
+  return paragraph;
 }
 
 function drawReading(frame) {
