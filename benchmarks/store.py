@@ -18,7 +18,7 @@ from benchmarks.common.records import Record
 from p2pnode.storage.durable import write_atomically
 
 PINS = ("constraints.txt", ".ci/requirements-frameworks.txt")
-PRODUCT = ("p2pnode", "protocols", "cli", "simulations", *PINS)
+PRODUCT = ("p2pnode", "protocols", "cli", "simulations", "deploy/bundle", *PINS)
 # What a figure may also depend on. It must be committed, but may change between two runs.
 INSTRUMENTS = ("benchmarks/*.py", "benchmarks/*.txt", "tests/virtual", "tests/support")
 

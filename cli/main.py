@@ -50,10 +50,6 @@ def main() -> NoReturn:
         signal.signal(number, _exit_at_once)
     if sys.argv[1:2] in (["run"], ["train"]):  # They outlive a scheduler's warning.
         ignore(WARNING_SIGNALS)
-    if sys.argv[1:2] == ["relay"]:
-        from p2pnode.network.libp2p.unused import skip_unused_modules
-
-        skip_unused_modules()
     hide_invitations()
     from p2pnode.cli.commands import application
 

@@ -4,10 +4,10 @@ libp2p 0.8.1 pins a version of `fastecdsa` that has no wheel, and it requires 40
 transports and key types that p2pnode never uses. With libp2p bundled, a release installs without
 a compiler. The approach follows `vendoring`, the tool that bundles pip's own dependencies.
 
-The backend copies the project to a temporary directory, installs the packages in `BUNDLED` there,
-rewrites their imports, and runs hatchling on the result. It never writes to the repository. The
-sdist contains the staged directory, so it builds with hatchling alone. An editable install bundles
-nothing and uses the regular libp2p.
+The backend installs the packages in `BUNDLED` into `p2pnode/_bundled`, trims them, and rewrites
+their imports. For a wheel or an sdist, it does that in a temporary copy of the project, so the
+sdist builds with hatchling alone. An editable install writes the same bundle into the repository,
+where git ignores it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from hatchling import build as hatchling
-from hatchling.build import build_editable, get_requires_for_build_editable
+from hatchling.build import get_requires_for_build_editable
 
 __all__ = ["build_editable", "build_sdist", "build_wheel", "get_requires_for_build_editable"]
 
@@ -78,7 +78,6 @@ EXCLUDED_PATHS = (
     "transport/webrtc",
     "transport/websocket",
     "transport/webtransport",
-    "**/*.pyi",
     "**/*.proto",
 )
 
@@ -145,6 +144,14 @@ def build_sdist(sdist_directory: str, config_settings: Any = None) -> str:
         return str(hatchling.build_sdist(str(output_directory), config_settings))
 
 
+def build_editable(
+    wheel_directory: str, config_settings: Any = None, metadata_directory: str | None = None
+) -> str:
+    """Write the bundle into the repository, and build the editable wheel (PEP 660 hook)."""
+    create_bundle(Path.cwd(), constraints=Path("constraints.txt").resolve())
+    return str(hatchling.build_editable(wheel_directory, config_settings))
+
+
 def stage(root: Path, destination: Path) -> None:
     """Write the project in the form in which it is released.
 
@@ -155,8 +162,8 @@ def stage(root: Path, destination: Path) -> None:
     Raises:
         subprocess.CalledProcessError: If pip cannot install a bundled package.
     """
-    package = destination / "p2pnode"
-    shutil.copytree(root / "p2pnode", package, ignore=shutil.ignore_patterns("__pycache__"))
+    generated = shutil.ignore_patterns("__pycache__", "_bundled")
+    shutil.copytree(root / "p2pnode", destination / "p2pnode", ignore=generated)
     for name in ("LICENSE", "CHANGELOG.md"):
         shutil.copy(root / name, destination)
 
@@ -167,9 +174,7 @@ def stage(root: Path, destination: Path) -> None:
         readme = with_absolute_links(readme, repository)
     (destination / "README.md").write_text(readme, "utf-8")
 
-    _create_bundle(destination.joinpath(*BUNDLE_PACKAGE.split(".")), root / "constraints.txt")
-    for path in package.rglob("*.py"):
-        path.write_text(rewrite_imports(path.read_text("utf-8")), "utf-8")
+    create_bundle(destination, constraints=root / "constraints.txt")
 
 
 def run_pip(*args: str) -> None:
@@ -199,7 +204,7 @@ def run_pip(*args: str) -> None:
     subprocess.run([sys.executable, pip_directory, *args], env=environment, check=True)
 
 
-def rewrite_imports(source: str) -> str:
+def _rewrite_imports(source: str) -> str:
     """Redirect imports of bundled and stubbed modules to the bundle, preserving line numbers."""
     for pattern, replacement in _IMPORT_REWRITES.items():
         source = re.sub(pattern, replacement, source, flags=re.MULTILINE)
@@ -226,7 +231,10 @@ def _in_staged_project() -> Iterator[None]:
             yield
 
 
-def _create_bundle(bundle: Path, constraints: Path) -> None:
+def create_bundle(project: Path, *, constraints: Path) -> None:
+    """Write the bundle into a project's package, in place of an earlier one."""
+    bundle = project.joinpath(*BUNDLE_PACKAGE.split("."))
+    shutil.rmtree(bundle, ignore_errors=True)
     run_pip(
         "install",
         "--quiet",
@@ -276,11 +284,11 @@ def _remove_install_artifacts(bundle: Path) -> None:
 
 
 def _apply_patches(bundle: Path) -> None:
-    for path in bundle.rglob("*.py"):
+    for path in (*bundle.rglob("*.py"), *bundle.rglob("*.pyi")):
         source = path.read_text("utf-8")
         for old, new in PATCHES.items():
             source = source.replace(old, new)
-        path.write_text(source, "utf-8")
+        path.write_text(_rewrite_imports(source), "utf-8")
 
 
 def _remove(path: Path) -> None:

@@ -1,6 +1,6 @@
 """Bundled copies of py-libp2p and its multiformats packages. Their licenses are in `licenses/`.
 
-In a release, this file is `p2pnode/_bundled/__init__.py`. The bundle omits unused modules and
+Installed, this file is `p2pnode/_bundled/__init__.py`. The bundle omits unused modules and
 dependencies, and importing one of them yields a stub. The names in a stub work in annotations,
 `isinstance` checks and `except` clauses, but calling them raises TypeError. Imports outside this
 package are never affected.

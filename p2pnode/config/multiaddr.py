@@ -11,8 +11,9 @@ from ipaddress import ip_address, ip_network
 
 import ifaddr
 import psutil
-from multiaddr import Multiaddr
-from multiaddr.exceptions import Error
+
+from p2pnode._bundled.multiaddr import Multiaddr
+from p2pnode._bundled.multiaddr.exceptions import Error
 
 EVERY_IPV4 = "/ip4/0.0.0.0/tcp/0"
 EVERY_IPV6 = "/ip6/::/tcp/0"

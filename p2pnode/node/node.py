@@ -706,8 +706,11 @@ class Node:
                 code=ErrorCode.INVALID_REQUEST,
             )
         if parts.jobs.progress.is_paused:
-            message = with_hints("a paused node can't accept a change", "resume it first")
-            raise ConfigError(message, code=ErrorCode.INVALID_REQUEST)
+            raise ConfigError(
+                "a paused node can't accept a change",
+                "resume it first",
+                code=ErrorCode.INVALID_REQUEST,
+            )
         ledger = self._driver.snapshot().of(LedgerStatus) or LedgerStatus()
         self._driver.post_event(AcceptChange())
         if parts.bursts is not None:
@@ -763,21 +766,21 @@ class Node:
         """The creator's ledger becomes final, however much the others have learned without it."""
         parts = self._running
         if parts.active_hours.suspended:
-            message = with_hints(
+            raise ConfigError(
                 "this node is outside its active hours, so no member would get the run's end",
                 "repeat this during those hours",
+                code=ErrorCode.NOT_CONNECTED,
             )
-            raise ConfigError(message, code=ErrorCode.NOT_CONNECTED)
         ledger = self._driver.snapshot().of(LedgerStatus)
         if force or ledger is None or len(parts.access.roster.members) < 2:
             return
         if not (self.status().peers and ledger.caught_up):
-            message = with_hints(
+            raise ConfigError(
                 "this node may lack the other members' latest updates, which they would discard",
                 "repeat this once it is connected to a member, and has caught up",
                 "to end the run with this node's model anyway, add --force (force=True in Python)",
+                code=ErrorCode.NOT_CONNECTED,
             )
-            raise ConfigError(message, code=ErrorCode.NOT_CONNECTED)
 
     def _follow_bursts(self) -> None:
         """An idle member stands by, so it wakes nobody, and nobody reports it as absent."""

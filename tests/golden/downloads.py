@@ -11,9 +11,9 @@ from pathlib import Path
 from unittest.mock import Mock, patch
 
 import torch
-from libp2p.network.connection.swarm_connection import SwarmConn
-from libp2p.network.stream.net_stream import NetStream
 
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
+from p2pnode._bundled.libp2p.network.stream.net_stream import NetStream
 from p2pnode.learning.files.initial_buffers import InitialBuffers
 from p2pnode.learning.files.initial_weights import write_initial_weights
 from p2pnode.network.admission import OpenAdmission

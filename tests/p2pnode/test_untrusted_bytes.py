@@ -35,20 +35,20 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from google.protobuf.message import Message
-from libp2p.abc import INetStream
-from libp2p.crypto import ed25519, rsa, secp256k1
-from libp2p.crypto.keys import KeyType
-from libp2p.crypto.pb import crypto_pb2
-from libp2p.custom_types import TProtocol
-from libp2p.host.autonat.pb.autonat_pb2 import Message as NatMessage
-from libp2p.identity.identify.pb.identify_pb2 import Identify
-from libp2p.kad_dht.pb.kademlia_pb2 import Message as KadMessage
-from libp2p.peer.id import ID
-from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, PeerId, StopMessage
-from libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
-from libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload
-from libp2p.utils.varint import encode_varint_prefixed
 
+from p2pnode._bundled.libp2p.abc import INetStream
+from p2pnode._bundled.libp2p.crypto import ed25519, rsa, secp256k1
+from p2pnode._bundled.libp2p.crypto.keys import KeyType
+from p2pnode._bundled.libp2p.crypto.pb import crypto_pb2
+from p2pnode._bundled.libp2p.custom_types import TProtocol
+from p2pnode._bundled.libp2p.host.autonat.pb.autonat_pb2 import Message as NatMessage
+from p2pnode._bundled.libp2p.identity.identify.pb.identify_pb2 import Identify
+from p2pnode._bundled.libp2p.kad_dht.pb.kademlia_pb2 import Message as KadMessage
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, PeerId, StopMessage
+from p2pnode._bundled.libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
+from p2pnode._bundled.libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload
+from p2pnode._bundled.libp2p.utils.varint import encode_varint_prefixed
 from p2pnode.network.access.keyring import KEYS_MAX, PROOF_BYTES, Keyring, create_keyring
 from p2pnode.network.access.policy import Access
 from p2pnode.network.discovery.mdns import SERVICE, Mdns, encode_txt_record, swarm_tag

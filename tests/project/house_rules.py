@@ -140,7 +140,7 @@ def _statements(node: ast.AST) -> Iterator[ast.AST]:
 
 @cache
 def _sources_in(directory: str) -> list[Source]:
-    paths = (ROOT / directory).rglob("*.py")
+    paths = (path for path in (ROOT / directory).rglob("*.py") if "_bundled" not in path.parts)
     return [Source(path.relative_to(ROOT).as_posix(), path.read_text("utf-8")) for path in paths]
 
 

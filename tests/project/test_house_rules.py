@@ -170,7 +170,7 @@ def test_daemon_and_cli_import_no_heavy_library() -> None:
         "import importlib, sys\n"
         f"for name in {modules}:\n"
         "    importlib.import_module(name)\n"
-        "    for heavy in {'torch', 'libp2p', 'trio', 'sklearn'}.intersection(sys.modules):\n"
+        "    for heavy in {'torch', 'trio', 'sklearn'}.intersection(sys.modules):\n"
         "        sys.exit(f'importing {name} loads {heavy}; import it where it is needed')"
     )
     result = subprocess.run(

@@ -73,14 +73,11 @@ def test_pip_inherits_user_settings_but_no_frontend_state(
     assert frontend_state.keys() & inherited.keys() == set()
 
 
-def test_release_metadata_omits_only_bundled_dependencies(bundling: ModuleType) -> None:
+def test_the_sdist_needs_only_hatchling(bundling: ModuleType) -> None:
     pyproject = (ROOT / "pyproject.toml").read_text("utf-8")
     original = tomllib.loads(pyproject)
     released = tomllib.loads(bundling.release_pyproject(pyproject))
-    original_dependencies = set(original["project"].pop("dependencies"))
-    released_dependencies = set(released["project"].pop("dependencies"))
 
-    assert original_dependencies - released_dependencies == {"libp2p==0.8.1", "multiaddr>=0.2"}
     assert released["project"] == original["project"]
     assert released["build-system"] == {
         "requires": ["hatchling>=1.27"],

@@ -28,7 +28,7 @@ from tests.support.waiting import wait_for
 pytestmark = [
     pytest.mark.long,
     pytest.mark.skipif(
-        not find_spec("ray"), reason="pip install --no-deps -r .ci/requirements-ray.txt"
+        not find_spec("ray"), reason="pip install -c constraints.txt -r .ci/requirements-ray.txt"
     ),
 ]
 

@@ -21,12 +21,15 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
-from libp2p.crypto.ed25519 import create_new_key_pair
-from libp2p.crypto.keys import KeyPair
-from libp2p.crypto.x25519 import X25519PublicKey
-from libp2p.security.noise.messages import NoiseHandshakePayload, make_handshake_payload_sig
 from noise.connection import Keypair, NoiseConnection
 
+from p2pnode._bundled.libp2p.crypto.ed25519 import create_new_key_pair
+from p2pnode._bundled.libp2p.crypto.keys import KeyPair
+from p2pnode._bundled.libp2p.crypto.x25519 import X25519PublicKey
+from p2pnode._bundled.libp2p.security.noise.messages import (
+    NoiseHandshakePayload,
+    make_handshake_payload_sig,
+)
 from p2pnode.network.libp2p.links.handshake import INSTANCE_BYTES, LinkHello, link_protocols
 from tests.support.waiting import COME_S
 

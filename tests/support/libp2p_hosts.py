@@ -7,11 +7,24 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import trio
-from libp2p.abc import INetStream
-from libp2p.custom_types import TProtocol
-from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
-from multiaddr import Multiaddr
 
+from p2pnode._bundled.libp2p.abc import INetStream
+from p2pnode._bundled.libp2p.crypto.ed25519 import create_new_key_pair
+from p2pnode._bundled.libp2p.crypto.keys import KeyPair
+from p2pnode._bundled.libp2p.crypto.x25519 import create_new_key_pair as create_noise_key_pair
+from p2pnode._bundled.libp2p.custom_types import TProtocol
+from p2pnode._bundled.libp2p.host.basic_host import BasicHost
+from p2pnode._bundled.libp2p.network.swarm import Swarm
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.libp2p.peer.peerstore import PeerStore
+from p2pnode._bundled.libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
+from p2pnode._bundled.libp2p.security.noise.transport import PROTOCOL_ID as NOISE_ID
+from p2pnode._bundled.libp2p.security.noise.transport import Transport as NoiseTransport
+from p2pnode._bundled.libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID as YAMUX_ID
+from p2pnode._bundled.libp2p.stream_muxer.yamux.yamux import Yamux
+from p2pnode._bundled.libp2p.transport.tcp.tcp import TCP
+from p2pnode._bundled.libp2p.transport.upgrader import TransportUpgrader
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.network.libp2p.host.host import SafeHost, connect, make_host, running
 from p2pnode.network.libp2p.host.tcp import SafeTCP
 from p2pnode.network.limits import TransportLimits
@@ -31,6 +44,22 @@ async def host(number: int, limits: TransportLimits = LIMITS) -> AsyncIterator[S
     made = make_host(seed(number), SafeTCP(WITHOUT_LINKS), limits)
     async with running(made, [LOOPBACK]):
         yield made
+
+
+def stock_host(
+    keys: KeyPair | None = None,
+    *,
+    security: dict[TProtocol, Any] | None = None,
+    muxers: dict[TProtocol, Any] | None = None,
+) -> BasicHost:
+    """Return a host of the bundle's unmodified classes, by default with Noise and Yamux."""
+    keys = keys or create_new_key_pair()
+    peer_id = ID.from_pubkey(keys.public_key)
+    peers = PeerStore()
+    peers.add_key_pair(peer_id, keys)
+    noise = NoiseTransport(keys, noise_privkey=create_noise_key_pair().private_key)
+    upgrader = TransportUpgrader(security or {NOISE_ID: noise}, muxers or {YAMUX_ID: Yamux})
+    return BasicHost(Swarm(peer_id, peers, upgrader, [TCP()]))
 
 
 def address(of: SafeHost) -> Multiaddr:

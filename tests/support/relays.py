@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import trio
-from libp2p.peer.id import ID
-from multiaddr import Multiaddr
 
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.network.libp2p.host.host import connect
 from p2pnode.network.libp2p.services.relay_server import RelayLimits
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability

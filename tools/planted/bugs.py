@@ -86,6 +86,8 @@ def _files() -> Iterator[str]:
         names = subprocess.run(
             listing, cwd=ROOT, capture_output=True, check=True, text=True
         ).stdout.split("\0")
+        bundle = (ROOT / "p2pnode" / "_bundled").rglob("*.py")  # Git ignores it.
+        names += [path.relative_to(ROOT).as_posix() for path in bundle]
         yield from (
             name
             for name in names

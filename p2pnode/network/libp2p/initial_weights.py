@@ -27,9 +27,9 @@ from typing import BinaryIO
 from weakref import WeakValueDictionary
 
 import trio
-from libp2p.network.connection.swarm_connection import SwarmConn
-from libp2p.network.stream.net_stream import NetStream
 
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
+from p2pnode._bundled.libp2p.network.stream.net_stream import NetStream
 from p2pnode.errors import DiskError, with_hints
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.libp2p.host.host import ANSWER_S_MAX, FAULTS, temporary_stream

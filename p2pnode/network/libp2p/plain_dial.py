@@ -11,10 +11,10 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
 import trio
-from libp2p.network.connection.swarm_connection import SwarmConn
-from libp2p.peer.id import ID
-from multiaddr import Multiaddr
 
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.config.addresses import is_on_public_network
 from p2pnode.network.admission import AdmissionCheck
 from p2pnode.network.libp2p.host.host import FAULTS, connect, disconnect, make_host, running

@@ -15,11 +15,10 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from libp2p.network.connection.swarm_connection import SwarmConn
-from libp2p.peer.id import ID
-from multiaddr import Multiaddr
-from multiaddr.exceptions import Error as MultiaddrError
-
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.multiaddr import Multiaddr
+from p2pnode._bundled.multiaddr.exceptions import Error as MultiaddrError
 from p2pnode.config.addresses import is_on_public_network
 from p2pnode.config.multiaddr import is_bridge, network_ips
 from p2pnode.config.rates import Rates

@@ -3,12 +3,9 @@
 import gc
 import importlib
 
-from p2pnode.network.libp2p.unused import skip_unused_modules
-
 if __name__ == "__main__":
     # The garbage collector would take a quarter of the time of these imports, and most of the exit.
     gc.disable()
-    skip_unused_modules()
     importlib.import_module("p2pnode.network.libp2p.transport")
     from p2pnode.node.for_loop.loop_process import main
 

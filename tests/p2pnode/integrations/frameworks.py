@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy
 
 needs_frameworks = pytest.mark.skipif(
     not (find_spec("lightning") and find_spec("transformers")),
-    reason="pip install --no-deps -r .ci/requirements-frameworks.txt",
+    reason="pip install -c constraints.txt -r .ci/requirements-frameworks.txt",
 )
 
 

@@ -87,7 +87,7 @@ def test_cnn_learns_the_classes_of_a_peer_with_an_mlp(tmp_path: Path) -> None:
 @pytest.mark.third_party
 def test_prototypes_add_the_classes_of_a_peer(tmp_path: Path) -> None:
     if find_spec("transformers") is None:  # Importing it takes seconds.
-        pytest.skip("pip install --no-deps -r .ci/requirements-frameworks.txt")
+        pytest.skip("pip install -c constraints.txt -r .ci/requirements-frameworks.txt")
     from PIL import Image
 
     images, labels = read_digits()

@@ -61,7 +61,7 @@ def test_loops_that_each_know_half_of_the_classes_learn_all(
 ) -> None:
     """Runs the documented examples unmodified: a plain loop, a two-process job, stock scripts."""
     if find_spec(package) is None:  # importing it takes seconds
-        pytest.skip("pip install --no-deps -r .ci/requirements-frameworks.txt")
+        pytest.skip("pip install -c constraints.txt -r .ci/requirements-frameworks.txt")
     first_dir = tmp_path / "a"
     outputs = [tmp_path / "first", tmp_path / "second"]
     start = partial(forked, run_script, **length)

@@ -200,7 +200,7 @@ def test_raw_bytes_handles_a_single_element() -> None:
 def test_retrained_head_does_not_change_frozen_digest() -> None:
     """PEFT keeps a frozen copy of the initial head, which is random if none was pretrained."""
     peft = pytest.importorskip(
-        "peft", reason="pip install --no-deps -r .ci/requirements-frameworks.txt"
+        "peft", reason="pip install -c constraints.txt -r .ci/requirements-frameworks.txt"
     )
 
     def adapted(base: int, seed: int) -> bytes:

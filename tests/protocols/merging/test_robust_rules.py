@@ -29,7 +29,8 @@ ROBUST = (
 def byzfl() -> Iterator[Any]:
     """Load only byzfl's rules; the whole package would import plotting and a server."""
     found = find_spec("byzfl")
-    assert found is not None, "pip install --no-deps -r constraints.txt"
+    if found is None:
+        pytest.skip("pip install --no-deps -r constraints.txt")
     # Needed only for numpy inputs, which these tests don't use.
     without = ModuleType("scipy.spatial")
     without.distance = None  # type: ignore[attr-defined]
@@ -49,6 +50,7 @@ def models(count: int, seed: int) -> list[torch.Tensor]:
     return [common + 0.3 * torch.randn(60, 9, generator=rng) for _ in range(count)]
 
 
+@pytest.mark.third_party
 @pytest.mark.parametrize("count", [4, 5, 7, 10])
 @pytest.mark.parametrize(
     ("ours", "theirs"),

@@ -3,5 +3,5 @@
 All deviations from py-libp2p are in this package. It knows nothing about links or frames.
 """
 
-# The fixes apply to exactly this version of py-libp2p, which the released wheel bundles.
+# The fixes apply to exactly this version of py-libp2p, which p2pnode bundles.
 VERSION = "0.8.1"

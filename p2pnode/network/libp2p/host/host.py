@@ -50,10 +50,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
-import libp2p
 import trio
 from google.protobuf.message import DecodeError, Message
-from libp2p.abc import (
+from noise.connection import NoiseConnection
+
+from p2pnode._bundled import libp2p
+from p2pnode._bundled.libp2p.abc import (
     IMultiselectCommunicator,
     IMuxedConn,
     INetConn,
@@ -61,44 +63,45 @@ from libp2p.abc import (
     IRawConnection,
     ISecureConn,
 )
-from libp2p.connection_types import ConnectionType
-from libp2p.crypto.ed25519 import create_new_key_pair
-from libp2p.crypto.x25519 import create_new_key_pair as create_noise_key_pair
-from libp2p.custom_types import StreamHandlerFn, TProtocol
-from libp2p.exceptions import BaseLibp2pError, ParseError
-from libp2p.host.basic_host import BasicHost
-from libp2p.host.ping import ID as PING
-from libp2p.host.ping import _handle_ping
-from libp2p.identity.identify_push.identify_push import ID_PUSH
-from libp2p.io.exceptions import IncompleteReadError, IOException
-from libp2p.network.auto_connector import AutoConnector
-from libp2p.network.config import ConnectionConfig, RetryConfig
-from libp2p.network.connection import swarm_connection
-from libp2p.network.connection.exceptions import RawConnError
-from libp2p.network.connection.raw_connection import RawConnection
-from libp2p.network.connection.swarm_connection import SwarmConn
-from libp2p.network.stream.net_stream import NetStream
-from libp2p.network.swarm import Swarm
-from libp2p.peer.id import ID
-from libp2p.peer.peerstore import PeerStore
-from libp2p.protocol_muxer.exceptions import MultiselectCommunicatorError
-from libp2p.protocol_muxer.multiselect import Multiselect
-from libp2p.protocol_muxer.multiselect_client import MultiselectClient
-from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
-from libp2p.security.noise.patterns import PatternXX
-from libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload
-from libp2p.security.noise.transport import PROTOCOL_ID as NOISE_ID
-from libp2p.security.noise.transport import Transport as NoiseTransport
-from libp2p.stream_muxer.muxer_multistream import MuxerMultistream
-from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID as YAMUX_ID
-from libp2p.stream_muxer.yamux.yamux import Yamux
-from libp2p.transport.exceptions import OpenConnectionError
-from libp2p.transport.upgrader import TransportUpgrader
-from libp2p.utils.varint import encode_varint_prefixed, read_varint_prefixed_bytes_limited
-from multiaddr import Multiaddr
-from multiaddr.exceptions import Error as MultiaddrError
-from noise.connection import NoiseConnection
-
+from p2pnode._bundled.libp2p.connection_types import ConnectionType
+from p2pnode._bundled.libp2p.crypto.ed25519 import create_new_key_pair
+from p2pnode._bundled.libp2p.crypto.x25519 import create_new_key_pair as create_noise_key_pair
+from p2pnode._bundled.libp2p.custom_types import StreamHandlerFn, TProtocol
+from p2pnode._bundled.libp2p.exceptions import BaseLibp2pError, ParseError
+from p2pnode._bundled.libp2p.host.basic_host import BasicHost
+from p2pnode._bundled.libp2p.host.ping import ID as PING
+from p2pnode._bundled.libp2p.host.ping import _handle_ping
+from p2pnode._bundled.libp2p.identity.identify_push.identify_push import ID_PUSH
+from p2pnode._bundled.libp2p.io.exceptions import IncompleteReadError, IOException
+from p2pnode._bundled.libp2p.network.auto_connector import AutoConnector
+from p2pnode._bundled.libp2p.network.config import ConnectionConfig, RetryConfig
+from p2pnode._bundled.libp2p.network.connection import swarm_connection
+from p2pnode._bundled.libp2p.network.connection.exceptions import RawConnError
+from p2pnode._bundled.libp2p.network.connection.raw_connection import RawConnection
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
+from p2pnode._bundled.libp2p.network.stream.net_stream import NetStream
+from p2pnode._bundled.libp2p.network.swarm import Swarm
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.libp2p.peer.peerstore import PeerStore
+from p2pnode._bundled.libp2p.protocol_muxer.exceptions import MultiselectCommunicatorError
+from p2pnode._bundled.libp2p.protocol_muxer.multiselect import Multiselect
+from p2pnode._bundled.libp2p.protocol_muxer.multiselect_client import MultiselectClient
+from p2pnode._bundled.libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
+from p2pnode._bundled.libp2p.security.noise.patterns import PatternXX
+from p2pnode._bundled.libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload
+from p2pnode._bundled.libp2p.security.noise.transport import PROTOCOL_ID as NOISE_ID
+from p2pnode._bundled.libp2p.security.noise.transport import Transport as NoiseTransport
+from p2pnode._bundled.libp2p.stream_muxer.muxer_multistream import MuxerMultistream
+from p2pnode._bundled.libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID as YAMUX_ID
+from p2pnode._bundled.libp2p.stream_muxer.yamux.yamux import Yamux
+from p2pnode._bundled.libp2p.transport.exceptions import OpenConnectionError
+from p2pnode._bundled.libp2p.transport.upgrader import TransportUpgrader
+from p2pnode._bundled.libp2p.utils.varint import (
+    encode_varint_prefixed,
+    read_varint_prefixed_bytes_limited,
+)
+from p2pnode._bundled.multiaddr import Multiaddr
+from p2pnode._bundled.multiaddr.exceptions import Error as MultiaddrError
 from p2pnode.network.libp2p.host import VERSION
 from p2pnode.network.libp2p.host.inbound import HANDSHAKE_TIMEOUT, InboundConnection
 from p2pnode.network.libp2p.host.rsa_handshake import is_hashed, secure_rsa_server

@@ -16,14 +16,18 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import load_der_public_key
-from libp2p.abc import IRawConnection, ISecureConn
-from libp2p.crypto.pb.crypto_pb2 import PublicKey
-from libp2p.peer.id import ID
-from libp2p.security.noise.io import NoiseHandshakeReadWriter, NoiseTransportReadWriter
-from libp2p.security.noise.messages import make_data_to_be_signed
-from libp2p.security.noise.patterns import PatternXX
-from libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload
-from libp2p.security.secure_session import SecureSession
+
+from p2pnode._bundled.libp2p.abc import IRawConnection, ISecureConn
+from p2pnode._bundled.libp2p.crypto.pb.crypto_pb2 import PublicKey
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.libp2p.security.noise.io import (
+    NoiseHandshakeReadWriter,
+    NoiseTransportReadWriter,
+)
+from p2pnode._bundled.libp2p.security.noise.messages import make_data_to_be_signed
+from p2pnode._bundled.libp2p.security.noise.patterns import PatternXX
+from p2pnode._bundled.libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload
+from p2pnode._bundled.libp2p.security.secure_session import SecureSession
 
 SHA256_MULTIHASH = b"\x12\x20"
 PAYLOAD_BYTES_MAX = 2048  # A key of 4,096 bits and its signature take 1,075 bytes.

@@ -17,14 +17,14 @@ from functools import partial
 from typing import Any
 
 import trio
-from libp2p.io.abc import ReadWriteCloser
-from libp2p.io.exceptions import ConnectionClosedError, IOException
-from libp2p.io.trio import TrioTCPStream
-from libp2p.network.connection.raw_connection import RawConnection
-from libp2p.transport.exceptions import OpenConnectionError
-from libp2p.transport.tcp.tcp import TCP, TCPListener
-from multiaddr import Multiaddr
 
+from p2pnode._bundled.libp2p.io.abc import ReadWriteCloser
+from p2pnode._bundled.libp2p.io.exceptions import ConnectionClosedError, IOException
+from p2pnode._bundled.libp2p.io.trio import TrioTCPStream
+from p2pnode._bundled.libp2p.network.connection.raw_connection import RawConnection
+from p2pnode._bundled.libp2p.transport.exceptions import OpenConnectionError
+from p2pnode._bundled.libp2p.transport.tcp.tcp import TCP, TCPListener
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.network.libp2p.host.inbound import InboundConnection, InboundLimiter
 from p2pnode.network.libp2p.host.shaping import ByteMeter
 from p2pnode.network.libp2p.host.tunnel import DirectDial, ProxyDialer

@@ -21,21 +21,22 @@ from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
 import trio
-from libp2p.abc import ISecureConn
-from libp2p.io.abc import ReadWriteCloser
-from libp2p.io.exceptions import IncompleteReadError, IOException
-from libp2p.network.connection.exceptions import RawConnError
-from libp2p.network.stream.exceptions import StreamEOF, StreamReset
-from libp2p.network.stream.net_stream import NetStream
-from libp2p.peer.id import ID
-from libp2p.security.noise.io import (
+
+from p2pnode._bundled.libp2p.abc import ISecureConn
+from p2pnode._bundled.libp2p.io.abc import ReadWriteCloser
+from p2pnode._bundled.libp2p.io.exceptions import IncompleteReadError, IOException
+from p2pnode._bundled.libp2p.network.connection.exceptions import RawConnError
+from p2pnode._bundled.libp2p.network.stream.exceptions import StreamEOF, StreamReset
+from p2pnode._bundled.libp2p.network.stream.net_stream import NetStream
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.libp2p.security.noise.io import (
     MAX_PLAINTEXT_LENGTH,
     SIZE_NOISE_MESSAGE_LEN,
     NoiseTransportReadWriter,
 )
-from libp2p.security.secure_session import SecureSession
-from libp2p.stream_muxer.exceptions import MuxedStreamEOF, MuxedStreamError
-from libp2p.stream_muxer.yamux.yamux import (
+from p2pnode._bundled.libp2p.security.secure_session import SecureSession
+from p2pnode._bundled.libp2p.stream_muxer.exceptions import MuxedStreamEOF, MuxedStreamError
+from p2pnode._bundled.libp2p.stream_muxer.yamux.yamux import (
     FLAG_SYN,
     HEADER_SIZE,
     TYPE_DATA,
@@ -45,7 +46,6 @@ from libp2p.stream_muxer.yamux.yamux import (
     Yamux,
     YamuxStream,
 )
-
 from p2pnode.network.bulk_window import BulkWindow
 from p2pnode.network.fault_log import peer_fault
 from p2pnode.network.libp2p.host.inbound import multiaddr_text

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import trio
-from libp2p.abc import INetConn
-from libp2p.network.connection.swarm_connection import SwarmConn
 
+from p2pnode._bundled.libp2p.abc import INetConn
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
 from p2pnode.network.fault_log import peer_fault
 from p2pnode.network.libp2p.host.host import SafeHost, circuit_address, disconnect, get_yamux
 from p2pnode.network.libp2p.host.inbound import InboundLimiter, multiaddr_text

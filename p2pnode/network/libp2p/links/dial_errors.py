@@ -7,8 +7,8 @@ import socket
 import time
 
 import trio
-from libp2p.protocol_muxer.exceptions import MultiselectClientError
 
+from p2pnode._bundled.libp2p.protocol_muxer.exceptions import MultiselectClientError
 from p2pnode.network.libp2p.host.host import causes, root_cause_text
 from p2pnode.status.link_failures import LinkFailure
 from p2pnode.status.network import FailedDial

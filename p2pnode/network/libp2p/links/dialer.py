@@ -18,9 +18,9 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 
 import trio
-from libp2p.network.connection.swarm_connection import SwarmConn
-from libp2p.peer.id import ID
 
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
+from p2pnode._bundled.libp2p.peer.id import ID
 from p2pnode.network.addresses import LOOPBACK
 from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.link_failures import LinkFailure

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import trio
-from libp2p.network.stream.exceptions import StreamEOF
-from libp2p.network.stream.net_stream import NetStream
 
+from p2pnode._bundled.libp2p.network.stream.exceptions import StreamEOF
+from p2pnode._bundled.libp2p.network.stream.net_stream import NetStream
 from p2pnode.network.libp2p.host.shaping import LinkShaper
 from p2pnode.network.libp2p.host.yamux import read_stream
 

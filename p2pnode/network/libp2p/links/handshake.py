@@ -13,9 +13,8 @@ import struct
 from dataclasses import dataclass
 from enum import StrEnum
 
-from libp2p.custom_types import TProtocol
-from libp2p.io.exceptions import IOException
-
+from p2pnode._bundled.libp2p.custom_types import TProtocol
+from p2pnode._bundled.libp2p.io.exceptions import IOException
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, AdmissionCheck
 from p2pnode.network.libp2p.links.frames import FrameReader
 from p2pnode.protocols.wire.identity import PeerId

@@ -17,11 +17,11 @@ from dataclasses import replace
 from functools import partial
 
 import trio
-from libp2p.io.exceptions import IOException
-from libp2p.network.connection.swarm_connection import SwarmConn
-from libp2p.network.stream.exceptions import StreamEOF
-from libp2p.network.stream.net_stream import NetStream
 
+from p2pnode._bundled.libp2p.io.exceptions import IOException
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
+from p2pnode._bundled.libp2p.network.stream.exceptions import StreamEOF
+from p2pnode._bundled.libp2p.network.stream.net_stream import NetStream
 from p2pnode.network.libp2p.host.host import get_yamux
 from p2pnode.network.libp2p.host.shaping import ByteMeter, LinkShaper
 from p2pnode.network.libp2p.host.yamux import (

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 import trio
-from libp2p.network.stream.net_stream import NetStream
 
+from p2pnode._bundled.libp2p.network.stream.net_stream import NetStream
 from p2pnode.network.libp2p.links.link import PeerLink, ReceiveQueue
 from p2pnode.network.transport import TransportEvent
 

@@ -16,13 +16,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import trio
-from libp2p.host.autonat.pb.autonat_pb2 import Message as NatMessage
-from libp2p.network.connection.swarm_connection import SwarmConn
-from libp2p.peer.id import ID
-from libp2p.protocol_muxer.exceptions import MultiselectClientError
-from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage
-from multiaddr import Multiaddr
 
+from p2pnode._bundled.libp2p.host.autonat.pb.autonat_pb2 import Message as NatMessage
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.libp2p.protocol_muxer.exceptions import MultiselectClientError
+from p2pnode._bundled.libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.config.addresses import PUBLIC_NETWORK
 from p2pnode.network.libp2p.host.host import (
     ANSWER_S_MAX,

@@ -18,12 +18,12 @@ from contextlib import asynccontextmanager
 from hashlib import sha256
 
 import trio
-from libp2p.kad_dht.pb.kademlia_pb2 import Message
-from libp2p.network.connection.swarm_connection import SwarmConn
-from libp2p.peer.id import ID
-from multiaddr import Multiaddr
-from multiaddr.exceptions import Error as MultiaddrError
 
+from p2pnode._bundled.libp2p.kad_dht.pb.kademlia_pb2 import Message
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.multiaddr import Multiaddr
+from p2pnode._bundled.multiaddr.exceptions import Error as MultiaddrError
 from p2pnode.network.libp2p.host.host import (
     FAULTS,
     connect,

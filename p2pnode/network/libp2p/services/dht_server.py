@@ -17,15 +17,15 @@ from dataclasses import dataclass
 from itertools import islice
 
 import trio
-from libp2p.custom_types import TProtocol
-from libp2p.exceptions import BaseLibp2pError
-from libp2p.kad_dht.pb.kademlia_pb2 import Message
-from libp2p.network.connection.swarm_connection import SwarmConn
-from libp2p.network.stream.net_stream import NetStream
-from libp2p.peer.id import ID
-from multiaddr import Multiaddr
-from multiaddr.transforms import bytes_iter
 
+from p2pnode._bundled.libp2p.custom_types import TProtocol
+from p2pnode._bundled.libp2p.exceptions import BaseLibp2pError
+from p2pnode._bundled.libp2p.kad_dht.pb.kademlia_pb2 import Message
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
+from p2pnode._bundled.libp2p.network.stream.net_stream import NetStream
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.multiaddr import Multiaddr
+from p2pnode._bundled.multiaddr.transforms import bytes_iter
 from p2pnode.network.libp2p.host.host import read_message, write_message
 from p2pnode.network.libp2p.host.inbound import address_groups
 from p2pnode.protocols.api.token_buckets import TokenBucket

@@ -27,14 +27,14 @@ from collections.abc import Callable
 from contextlib import suppress
 
 import trio
-from libp2p.custom_types import TProtocol
-from libp2p.network.connection.raw_connection import RawConnection
-from libp2p.network.connection.swarm_connection import SwarmConn
-from libp2p.network.stream.net_stream import NetStream
-from libp2p.peer.id import ID
-from libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
-from multiaddr import Multiaddr
 
+from p2pnode._bundled.libp2p.custom_types import TProtocol
+from p2pnode._bundled.libp2p.network.connection.raw_connection import RawConnection
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
+from p2pnode._bundled.libp2p.network.stream.net_stream import NetStream
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.config.multiaddr import endpoint
 from p2pnode.network.libp2p.host.host import (
     FAULTS,

@@ -21,11 +21,11 @@ from hashlib import sha256
 
 import dns.exception
 import trio
-from libp2p.kad_dht.pb.kademlia_pb2 import Message
-from libp2p.network.stream.net_stream import NetStream
-from libp2p.peer.id import ID
-from multiaddr import Multiaddr
 
+from p2pnode._bundled.libp2p.kad_dht.pb.kademlia_pb2 import Message
+from p2pnode._bundled.libp2p.network.stream.net_stream import NetStream
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.config.multiaddr import endpoint, packed
 from p2pnode.config.public_network import DNSADDR, SERVER_ADDRESS
 from p2pnode.network.libp2p.host.host import (

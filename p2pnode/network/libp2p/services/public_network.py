@@ -15,9 +15,9 @@ import math
 from collections.abc import Sequence
 
 import trio
-from libp2p.network.connection.swarm_connection import SwarmConn
-from libp2p.peer.id import ID
 
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
+from p2pnode._bundled.libp2p.peer.id import ID
 from p2pnode.config.addresses import PUBLIC_NETWORK
 from p2pnode.network.libp2p.host.rsa_handshake import is_hashed
 from p2pnode.network.libp2p.links.engine import Engine

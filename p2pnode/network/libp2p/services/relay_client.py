@@ -24,15 +24,20 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 import trio
-from libp2p.identity.identify.identify import ID as IDENTIFY
-from libp2p.identity.identify.pb.identify_pb2 import Identify
-from libp2p.network.connection.raw_connection import RawConnection
-from libp2p.network.connection.swarm_connection import SwarmConn
-from libp2p.network.stream.net_stream import NetStream
-from libp2p.peer.id import ID
-from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, PeerId, Status, StopMessage
-from multiaddr import Multiaddr
 
+from p2pnode._bundled.libp2p.identity.identify.identify import ID as IDENTIFY
+from p2pnode._bundled.libp2p.identity.identify.pb.identify_pb2 import Identify
+from p2pnode._bundled.libp2p.network.connection.raw_connection import RawConnection
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
+from p2pnode._bundled.libp2p.network.stream.net_stream import NetStream
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.libp2p.relay.circuit_v2.pb.circuit_pb2 import (
+    HopMessage,
+    PeerId,
+    Status,
+    StopMessage,
+)
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.config.multiaddr import endpoint
 from p2pnode.network.libp2p.host.host import (
     ANSWER_S_MAX,

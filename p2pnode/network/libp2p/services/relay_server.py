@@ -18,12 +18,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 import trio
-from libp2p.custom_types import TProtocol
-from libp2p.host.autonat.pb.autonat_pb2 import Message as NatMessage
-from libp2p.network.connection.swarm_connection import SwarmConn
-from libp2p.network.stream.net_stream import NetStream
-from libp2p.peer.id import ID
-from libp2p.relay.circuit_v2.pb.circuit_pb2 import (
+
+from p2pnode._bundled.libp2p.custom_types import TProtocol
+from p2pnode._bundled.libp2p.host.autonat.pb.autonat_pb2 import Message as NatMessage
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
+from p2pnode._bundled.libp2p.network.stream.net_stream import NetStream
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.libp2p.relay.circuit_v2.pb.circuit_pb2 import (
     HopMessage,
     Limit,
     PeerId,
@@ -31,8 +32,7 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import (
     Status,
     StopMessage,
 )
-from multiaddr import Multiaddr
-
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.config.multiaddr import endpoint
 from p2pnode.network.libp2p.host.host import (
     FAULTS,

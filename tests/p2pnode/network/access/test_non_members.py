@@ -14,15 +14,14 @@ from dataclasses import replace
 
 import pytest
 import trio
-from libp2p import new_host
-from libp2p.abc import INetStream
-from libp2p.custom_types import TProtocol
-from libp2p.identity.identify.identify import ID as IDENTIFY
-from libp2p.identity.identify.identify import parse_identify_response
-from libp2p.network.stream.exceptions import StreamEOF
-from libp2p.peer.peerinfo import info_from_p2p_addr
-from multiaddr import Multiaddr
 
+from p2pnode._bundled.libp2p.abc import INetStream
+from p2pnode._bundled.libp2p.custom_types import TProtocol
+from p2pnode._bundled.libp2p.identity.identify.identify import ID as IDENTIFY
+from p2pnode._bundled.libp2p.identity.identify.identify import parse_identify_response
+from p2pnode._bundled.libp2p.network.stream.exceptions import StreamEOF
+from p2pnode._bundled.libp2p.peer.peerinfo import info_from_p2p_addr
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.network.access.keyring import Keyring, create_keyring
 from p2pnode.network.access.policy import Access
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
@@ -35,6 +34,7 @@ from p2pnode.protocols.wire.messages import RecordKind
 from p2pnode.status.link_failures import LinkFailure
 from tests.support.attacked_node import port
 from tests.support.hostile_client import line
+from tests.support.libp2p_hosts import stock_host
 from tests.support.transports import PATIENT, Libp2pWorld, Node, seed
 from tests.support.waiting import COME_S, until
 
@@ -233,7 +233,7 @@ async def _look(address: str, tag: str) -> tuple[list[str], dict[str, bool]]:
     control, bulk = link_protocols(tag)
     untagged = link_protocols("")
     answers: dict[str, bool] = {}
-    host = new_host()
+    host = stock_host()
     async with host.run([Multiaddr("/ip4/127.0.0.1/tcp/0")]):
         target = info_from_p2p_addr(Multiaddr(address))
         await host.connect(target)

@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from libp2p.host.autonat.pb.autonat_pb2 import Message as NatMessage
-from libp2p.peer.id import ID
-from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, PeerId, Status
-from multiaddr import Multiaddr
 
+from p2pnode._bundled.libp2p.host.autonat.pb.autonat_pb2 import Message as NatMessage
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, PeerId, Status
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.network.libp2p.host.host import open_stream, read_message, write_message
 from p2pnode.network.libp2p.services import autonat
 from p2pnode.network.libp2p.services.relay_server import AUTONAT, HOP

@@ -16,12 +16,12 @@ import trio
 from google.protobuf.message import DecodeError
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from libp2p.abc import INetStream
-from libp2p.kad_dht.pb.kademlia_pb2 import Message
-from libp2p.peer.id import ID
-from libp2p.utils.varint import encode_varint_prefixed
-from multiaddr import Multiaddr
 
+from p2pnode._bundled.libp2p.abc import INetStream
+from p2pnode._bundled.libp2p.kad_dht.pb.kademlia_pb2 import Message
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.libp2p.utils.varint import encode_varint_prefixed
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.errors import ErrorCode
 from p2pnode.network.discovery.runner import usable
 from p2pnode.network.libp2p.host.host import open_stream
@@ -220,6 +220,7 @@ class Package:
         from libp2p import new_host
         from libp2p.kad_dht.kad_dht import DHTMode, KadDHT
         from libp2p.tools.anyio_service import background_trio_service
+        from multiaddr import Multiaddr
 
         self._token = trio.lowlevel.current_trio_token()
         self._end = trio.Event()
@@ -242,12 +243,13 @@ class Package:
 
 @pytest.fixture
 def package() -> Iterator[Package]:
+    pytest.importorskip("libp2p", reason="pip install --no-deps -r constraints.txt")
     made = Package()
     yield made
     made.close()
 
 
-@pytest.mark.realtime
+@pytest.mark.third_party
 async def test_lookup_works_with_py_libp2p_server(nodes: Nodes, package: Package) -> None:
     alice = await nodes.start(2, package.address)
     bob = await nodes.start(3, package.address)
@@ -269,7 +271,7 @@ async def test_lookup_works_with_py_libp2p_server(nodes: Nodes, package: Package
     assert found_by(await meet(alice)) == {name(3)}
 
 
-@pytest.mark.realtime
+@pytest.mark.third_party
 async def test_py_libp2p_client_works_with_our_server(nodes: Nodes, package: Package) -> None:
     relay = await nodes.start(1, relay=True)
     alice = await nodes.start(2, relay.addresses[0])
@@ -277,6 +279,7 @@ async def test_py_libp2p_client_works_with_our_server(nodes: Nodes, package: Pac
 
     async def ask() -> list[tuple[str, list[str]]]:
         from libp2p.peer.peerinfo import info_from_p2p_addr
+        from multiaddr import Multiaddr
 
         info = info_from_p2p_addr(Multiaddr(relay.addresses[0]))
         await package.host.connect(info)

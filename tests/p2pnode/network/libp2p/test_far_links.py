@@ -6,8 +6,8 @@ import time
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
-from multiaddr import Multiaddr
 
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.config.rates import Rates
 from p2pnode.network.libp2p.services import hole_punching
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp

@@ -12,8 +12,8 @@ import struct
 from dataclasses import replace
 
 import pytest
-from libp2p.peer.id import ID
 
+from p2pnode._bundled.libp2p.peer.id import ID
 from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp
 from p2pnode.status.link_failures import LinkFailure

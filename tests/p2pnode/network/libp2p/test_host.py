@@ -15,18 +15,20 @@ from typing import Any
 
 import pytest
 import trio
-from libp2p import new_host
-from libp2p.abc import INetStream
-from libp2p.crypto.ed25519 import create_new_key_pair
-from libp2p.custom_types import TProtocol
-from libp2p.network.exceptions import SwarmException
-from libp2p.network.stream.exceptions import StreamError, StreamReset
-from libp2p.network.swarm import Swarm
-from libp2p.peer.id import ID
-from libp2p.peer.peerinfo import PeerInfo
-from libp2p.security.insecure.transport import PLAINTEXT_PROTOCOL_ID, InsecureTransport
-from libp2p.stream_muxer.mplex.mplex import MPLEX_PROTOCOL_ID, Mplex
 
+from p2pnode._bundled.libp2p.abc import INetStream
+from p2pnode._bundled.libp2p.crypto.ed25519 import create_new_key_pair
+from p2pnode._bundled.libp2p.custom_types import TProtocol
+from p2pnode._bundled.libp2p.network.exceptions import SwarmException
+from p2pnode._bundled.libp2p.network.stream.exceptions import StreamError, StreamReset
+from p2pnode._bundled.libp2p.network.swarm import Swarm
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.libp2p.peer.peerinfo import PeerInfo
+from p2pnode._bundled.libp2p.security.insecure.transport import (
+    PLAINTEXT_PROTOCOL_ID,
+    InsecureTransport,
+)
+from p2pnode._bundled.libp2p.stream_muxer.mplex.mplex import MPLEX_PROTOCOL_ID, Mplex
 from p2pnode.network.libp2p.host.host import (
     connect,
     disconnect,
@@ -47,6 +49,7 @@ from tests.support.libp2p_hosts import (
     meet,
     open_stream,
     run,
+    stock_host,
 )
 from tests.support.socket_leaks import listening_sockets
 from tests.support.transports import PATIENT, Libp2pWorld, seed
@@ -55,7 +58,10 @@ from tests.support.waiting import COME_S, NEVER_S
 
 @pytest.mark.long
 def test_other_libp2p_version_is_rejected() -> None:
-    code = "import libp2p; libp2p.__version__ = '0.9.0'; import p2pnode.network.libp2p.host.host"
+    code = (
+        "from p2pnode._bundled import libp2p; libp2p.__version__ = '0.9.0'; "
+        "import p2pnode.network.libp2p.host.host"
+    )
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=COME_S
     )
@@ -218,14 +224,14 @@ def test_host_that_closes_too_slowly_closes_its_listener(monkeypatch: pytest.Mon
 @pytest.mark.parametrize(
     "offer",
     [
-        {"sec_opt": {PLAINTEXT_PROTOCOL_ID: InsecureTransport(create_new_key_pair(seed(1)))}},
-        {"muxer_opt": {TProtocol(MPLEX_PROTOCOL_ID): Mplex}},
+        {"security": {PLAINTEXT_PROTOCOL_ID: InsecureTransport(create_new_key_pair(seed(1)))}},
+        {"muxers": {TProtocol(MPLEX_PROTOCOL_ID): Mplex}},
     ],
     ids=["plaintext", "mplex"],
 )
 def test_stock_host_gets_only_noise_and_yamux(offer: dict[str, Any]) -> None:
     async def test() -> None:
-        stock = new_host(key_pair=create_new_key_pair(seed(1)), **offer)
+        stock = stock_host(create_new_key_pair(seed(1)), **offer)
         async with host(2) as ours, stock.run([LOOPBACK]):
             with pytest.raises(SwarmException):
                 await stock.connect(PeerInfo(ours.get_id(), [address(ours)]))
@@ -240,7 +246,7 @@ def test_stock_host_gets_only_noise_and_yamux(offer: dict[str, Any]) -> None:
 @pytest.mark.realtime
 def test_stock_host_interoperates() -> None:
     async def test() -> None:
-        stock = new_host(key_pair=create_new_key_pair(seed(1)))
+        stock = stock_host(create_new_key_pair(seed(1)))
         async with host(2) as ours, stock.run([LOOPBACK]):
             ours.set_stream_handler(ECHO, echo)
             await stock.connect(PeerInfo(ours.get_id(), [address(ours)]))
@@ -268,7 +274,7 @@ def test_port_is_bound_exclusively() -> None:
 @pytest.mark.realtime
 def test_host_neither_identifies_nor_dials_a_stock_host() -> None:
     async def test() -> None:
-        stock = new_host(key_pair=create_new_key_pair(seed(1)))
+        stock = stock_host(create_new_key_pair(seed(1)))
         async with host(2) as ours, host(3) as carol, stock.run([LOOPBACK]):
             await stock.connect(PeerInfo(ours.get_id(), [address(ours)]))
             await trio.sleep(0.3)

@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from libp2p.network.connection.swarm_connection import SwarmConn
 
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
 from p2pnode.network.libp2p.links.link import PeerLink
 from p2pnode.protocols.api.events import DialFailed
 from tests.support.attacked_node import (

@@ -7,8 +7,8 @@ import os
 from collections.abc import AsyncIterator
 
 import pytest
-from libp2p.network.connection.swarm_connection import SwarmConn
 
+from p2pnode._bundled.libp2p.network.connection.swarm_connection import SwarmConn
 from p2pnode.config.addresses import PUBLIC_NETWORK
 from p2pnode.network.admission import OpenAdmission
 from p2pnode.network.libp2p.plain_dial import DialIdentity, dial_all

@@ -14,11 +14,11 @@ import dns.rcode
 import dns.rrset
 import pytest
 import trio
-from libp2p.crypto import rsa
-from libp2p.kad_dht.pb.kademlia_pb2 import Message
-from libp2p.peer.id import ID
-from libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload
 
+from p2pnode._bundled.libp2p.crypto import rsa
+from p2pnode._bundled.libp2p.kad_dht.pb.kademlia_pb2 import Message
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload
 from p2pnode.config.config import Config
 from p2pnode.config.multiaddr import packed
 from p2pnode.config.public_network import BOOTSTRAP_PEERS, check_bootstrap_address

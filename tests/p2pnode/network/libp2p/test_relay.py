@@ -12,13 +12,18 @@ from typing import Any
 
 import pytest
 import trio
-from libp2p.io.exceptions import IOException
-from libp2p.peer.id import ID
-from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
-from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, PeerId, Status, StopMessage
-from libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
-from multiaddr import Multiaddr
 
+from p2pnode._bundled.libp2p.io.exceptions import IOException
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
+from p2pnode._bundled.libp2p.relay.circuit_v2.pb.circuit_pb2 import (
+    HopMessage,
+    PeerId,
+    Status,
+    StopMessage,
+)
+from p2pnode._bundled.libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.config.rates import Rates
 from p2pnode.network.libp2p.host.host import (
     connect,

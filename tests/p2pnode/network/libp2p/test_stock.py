@@ -12,6 +12,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
+
+pytest.importorskip("libp2p", reason="pip install --no-deps -r constraints.txt")
+
 from libp2p import new_host
 from libp2p.abc import IHost
 from libp2p.crypto.ed25519 import create_new_key_pair
@@ -27,9 +30,10 @@ from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID as YAMUX_ID
 from libp2p.stream_muxer.yamux.yamux import Yamux
 from multiaddr import Multiaddr
 
-from tests.support.libp2p_hosts import LOOPBACK, run
+from tests.support.libp2p_hosts import run
 
-pytestmark = pytest.mark.realtime
+pytestmark = pytest.mark.third_party
+LOOPBACK = Multiaddr("/ip4/127.0.0.1/tcp/0")
 
 
 @asynccontextmanager

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 import trio
-from libp2p.abc import INetStream
-from libp2p.peer.id import ID
-from multiaddr import Multiaddr
 
+from p2pnode._bundled.libp2p.abc import INetStream
+from p2pnode._bundled.libp2p.peer.id import ID
+from p2pnode._bundled.multiaddr import Multiaddr
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.libp2p.host.host import connect
 from p2pnode.network.libp2p.links.handshake import link_protocols

@@ -10,17 +10,17 @@ from typing import Any
 
 import pytest
 import trio
-from libp2p.abc import INetStream
-from libp2p.custom_types import TProtocol
-from libp2p.exceptions import BaseLibp2pError
-from libp2p.stream_muxer.yamux.yamux import (
+
+from p2pnode._bundled.libp2p.abc import INetStream
+from p2pnode._bundled.libp2p.custom_types import TProtocol
+from p2pnode._bundled.libp2p.exceptions import BaseLibp2pError
+from p2pnode._bundled.libp2p.stream_muxer.yamux.yamux import (
     FLAG_ACK,
     FLAG_SYN,
     TYPE_DATA,
     TYPE_PING,
     YAMUX_HEADER_FORMAT,
 )
-
 from p2pnode.network.libp2p.host.yamux import SafeYamux
 from tests.support.libp2p_hosts import ECHO, LIMITS, echo, host, meet, open_stream, run
 from tests.support.waiting import COME_S
@@ -176,7 +176,9 @@ def test_reading_never_waits_for_writing(monkeypatch: pytest.MonkeyPatch) -> Non
     Every response must be sent, even if it is queued while others are being written, because no
     later frame may come to flush it.
     """
-    monkeypatch.setattr("libp2p.stream_muxer.yamux.yamux.RTT_MEASURE_INTERVAL", 1e6)
+    monkeypatch.setattr(
+        "p2pnode._bundled.libp2p.stream_muxer.yamux.yamux.RTT_MEASURE_INTERVAL", 1e6
+    )
 
     async def deaf(stream: INetStream) -> None:
         await trio.sleep_forever()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import struct
 import time
@@ -13,19 +12,17 @@ from typing import Any
 import pytest
 import trio
 import trio.lowlevel
-from libp2p import new_host
-from libp2p.abc import IHost, INetStream
-from libp2p.crypto.ed25519 import create_new_key_pair
-from libp2p.crypto.x25519 import create_new_key_pair as create_noise_key_pair
-from libp2p.custom_types import TProtocol
-from libp2p.io.exceptions import IOException
-from libp2p.network.stream.exceptions import StreamError
-from libp2p.peer.peerinfo import PeerInfo
-from libp2p.security.noise.transport import PROTOCOL_ID as NOISE_ID
-from libp2p.security.noise.transport import Transport as NoiseTransport
-from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID as YAMUX_ID
-from libp2p.stream_muxer.yamux.yamux import TYPE_DATA, YAMUX_HEADER_FORMAT, Yamux, YamuxStream
 
+from p2pnode._bundled.libp2p.abc import INetStream
+from p2pnode._bundled.libp2p.custom_types import TProtocol
+from p2pnode._bundled.libp2p.io.exceptions import IOException
+from p2pnode._bundled.libp2p.network.stream.exceptions import StreamError
+from p2pnode._bundled.libp2p.peer.peerinfo import PeerInfo
+from p2pnode._bundled.libp2p.stream_muxer.yamux.yamux import (
+    TYPE_DATA,
+    YAMUX_HEADER_FORMAT,
+    YamuxStream,
+)
 from p2pnode.network.libp2p.host.yamux import (
     FRAME_BYTES,
     FRAMES_AT_ONCE,
@@ -37,7 +34,7 @@ from p2pnode.network.libp2p.host.yamux import (
     read_stream,
     write_stream,
 )
-from tests.support.libp2p_hosts import LOOPBACK, address, host, meet, open_stream, run
+from tests.support.libp2p_hosts import LOOPBACK, address, host, meet, open_stream, run, stock_host
 
 pytestmark = pytest.mark.realtime
 
@@ -124,15 +121,6 @@ def test_bytes_of_all_sizes_arrive_in_both_directions(
             await both_ways(alice, connection)
 
     run(test)
-
-
-def stock_host() -> IHost:
-    """A host built from py-libp2p's unmodified TCP, Noise and Yamux."""
-    keys = create_new_key_pair(os.urandom(32))
-    noise = NoiseTransport(keys, noise_privkey=create_noise_key_pair().private_key)
-    return new_host(
-        key_pair=keys, sec_opt={NOISE_ID: noise}, muxer_opt={TProtocol(YAMUX_ID): Yamux}
-    )
 
 
 def test_interoperates_with_stock_yamux() -> None:
