@@ -92,7 +92,7 @@ def test_release_readme_has_absolute_links_to_existing_files(bundling: ModuleTyp
     paths = re.findall(r"]\(https://host/name/(?:raw|blob)/main/([^)#]+)", released)
 
     assert all(link.startswith("https://") for link in links)
-    assert "https://host/name/raw/main/docs/images/demo.png" in links
+    assert "https://host/name/raw/main/docs/images/dashboard.png" in links
     assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
