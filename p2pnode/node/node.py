@@ -1,9 +1,10 @@
 """Run a node inside an asyncio program.
 
 `Node` handles startup and shutdown, and is the program's interface to the node. `assembly.py`
-creates the components, and `driver.py` drives the core. A node prints nothing, installs no signal
-handlers and has no global state. After startup, a failure appears in the status and never stops it.
-Only a node whose setup is refused stops by itself, before its first update.
+creates the components, `driver.py` drives the core, and `shutdown.py` stops them. A node prints
+nothing, installs no signal handlers and has no global state. After startup, a failure appears in
+the status and never stops it. Only a node whose setup is refused stops by itself, before its first
+update.
 """
 
 from __future__ import annotations
@@ -22,15 +23,15 @@ from typing import TYPE_CHECKING, Any, Self
 
 from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning, P2PNodeError
-from p2pnode.ipc.errors import TrainerError, log_level_for
-from p2pnode.ipc.messages import DescribeLackOfProgress, Predict, ReadWeights, TrainerSettings
+from p2pnode.ipc.errors import TrainerError
+from p2pnode.ipc.messages import Predict, ReadWeights, TrainerSettings
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.inviting import Routes
 from p2pnode.network.access.joining import join_addresses
 from p2pnode.network.discovery.sources import StaticAddresses
+from p2pnode.node import decisions, shutdown
 from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.driver import CoreDriver
-from p2pnode.node.persistence.ledger_writer import LedgerWriter
 from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
 from p2pnode.node.reporting.reports import (
     ReportStream,
@@ -55,15 +56,11 @@ from p2pnode.node.weights import (
 from p2pnode.notices import printable
 from p2pnode.protocols.api.effects import Effect, PaceChanged, SetupChecked
 from p2pnode.protocols.api.events import (
-    AcceptChange,
     Activity,
     ActivityChanged,
     BandwidthAllowed,
-    EndRun,
-    Leave,
     Pause,
     PauseReason,
-    Proceed,
     SetupMeasured,
 )
 from p2pnode.protocols.api.jobs import Request
@@ -72,11 +69,10 @@ from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
-from p2pnode.status.alerts import Alert, AlertCode, AlertLog
-from p2pnode.status.node import NodeReport, NodeState, NodeStatus, StoragePart, TrainerState
+from p2pnode.status.alerts import Alert, AlertLog
+from p2pnode.status.node import NodeReport, NodeState, NodeStatus, TrainerState
 from p2pnode.status.progress import (
     MODELS_DIFFER,
-    collect_progress,
     contributions,
     describe_minority,
     describe_run,
@@ -99,10 +95,6 @@ SAVE_CONTACTS_S = 30.0  # Interval for saving the known peers.
 ALERT_CHECK_INTERVAL_S = 2.0
 APPLY_POLL_S = 0.01
 APPLY_STALL_S_MAX = 30.0  # One job takes seconds if the model is large. Not tuned.
-# Time limits when the node stops.
-LEDGER_S_MIN = 0.5  # For the last entries, plus any time left from the final checkpoint.
-GOODBYE_S_MAX = 0.8  # For closing the links.
-CLOSE_S_MAX = 2.3  # For everything except saving the model.
 REPAIR_SETUP_HINT = "correct it, and start again"
 
 
@@ -289,7 +281,7 @@ class Node:
     def stop_s_max(self) -> float:
         """An upper bound on the seconds that a clean stop would take now."""
         jobs = self._parts.jobs if self._parts else None
-        return CLOSE_S_MAX + (jobs.settle_s_max + jobs.save_s_max if jobs else 0.0)
+        return shutdown.CLOSE_S_MAX + (jobs.settle_s_max + jobs.save_s_max if jobs else 0.0)
 
     @property
     def saves_at_end(self) -> bool:
@@ -297,7 +289,7 @@ class Node:
         return (
             self.state is NodeState.RUNNING
             and self._parts is not None
-            and _has_model_to_save(self._parts)
+            and shutdown.has_model_to_save(self._parts)
         )
 
     async def stop(self) -> None:
@@ -343,10 +335,14 @@ class Node:
 
     async def _shut_down(self) -> None:
         try:
-            await (self._close_links() if self._parts is None else self._leave_swarm(self._parts))
+            await (
+                shutdown.close_links(self._driver)
+                if self._parts is None
+                else self._leave_swarm(self._parts)
+            )
         finally:
             self._final_status = replace(self.status(), state=NodeState.STOPPED)
-            self._alert_log.log_final(filter(_is_lost_write, self._final_status.alerts))
+            self._alert_log.log_final(filter(shutdown.is_lost_write, self._final_status.alerts))
             self._member = None
             self._parts = None
             await self._close()
@@ -368,42 +364,16 @@ class Node:
         settled = await parts.jobs.finish()
         deadline = time.monotonic() + parts.jobs.save_s_max
         if self._refusal is None:  # Before `Leave`, after which the core has no jobs.
-            await self._save_final_checkpoint(parts, settled)
+            await shutdown.save_final_checkpoint(parts, settled=settled)
             if settled and self._task != CUSTOM_LOOP:
-                await _log_lack_of_progress(parts, max(0.0, deadline - time.monotonic()))
+                await shutdown.log_lack_of_progress(parts, max(0.0, deadline - time.monotonic()))
         elif not self._entry.is_resumed:  # The next start must not continue from its steps.
             with suppress(TimeoutError):
                 async with asyncio.timeout(parts.jobs.save_s_max):
                     await self._entry.record(RunState.JOINING)
-        await self._close_links()
+        await shutdown.close_links(self._driver)
         if parts.ledger_writer is not None:
-            await _settle_ledger(parts.ledger_writer, max(0.0, deadline - time.monotonic()))
-
-    async def _close_links(self) -> None:
-        self._driver.post_event(Leave())
-        with suppress(TimeoutError):
-            async with asyncio.timeout(GOODBYE_S_MAX):
-                await self._driver.until_unconnected()
-
-    async def _save_final_checkpoint(self, parts: Components, settled: bool) -> None:
-        if not settled:
-            log.warning(
-                "the training process can't save its model now: %d steps since the last "
-                "checkpoint are lost",
-                parts.jobs.checkpoints.unsaved_steps,
-            )
-            return
-        if not _has_model_to_save(parts):
-            return
-        try:
-            async with asyncio.timeout(parts.jobs.save_s_max):
-                await parts.jobs.save()
-        except Exception as error:
-            log.log(
-                log_level_for(error),
-                "the last checkpoint failed: %s",
-                str(error) or "the training process takes too long",
-            )
+            await shutdown.settle_ledger(parts.ledger_writer, max(0.0, deadline - time.monotonic()))
 
     # Background work
 
@@ -662,27 +632,9 @@ class Node:
             ConfigError: This member is not waiting for anybody.
             NotRunning: The node is not running.
         """
-        attempts = self._driver.join_attempts
-        if attempts.proceed is not None:
-            attempts.proceed()
+        if decisions.proceed_while_joining(self._driver.join_attempts):
             return []
-        if attempts.waiting is not None:
-            raise ConfigError(
-                "no run has begun, because this member is still alone",
-                "to train alone, start it again with min_members=1",
-                code=ErrorCode.INVALID_REQUEST,
-            )
-        progress = collect_progress(self._running.core.status(time.monotonic()), self.peer_id)
-        names = [printable(member.name) for member in progress.members if member.wait]
-        if not names and progress.present >= progress.quorum:
-            raise ConfigError(
-                "this member is not waiting for anybody",
-                "`p2pnode status` shows when it does",
-                code=ErrorCode.INVALID_REQUEST,
-            )
-        self._driver.post_event(Proceed())
-        self._running.jobs.checkpoints.request()
-        return names
+        return decisions.proceed(self._running, self._driver)
 
     def accept_change(self) -> bool:
         """Declare that this node's data have truly changed, and that its sensor is not broken.
@@ -699,23 +651,7 @@ class Node:
             ConfigError: The mode is not `sparse`, or the node is paused.
             NotRunning: The node is not running.
         """
-        parts = self._running
-        if parts.config.mode != "sparse":
-            raise ConfigError(
-                f"there is nothing to accept in {parts.config.mode} mode, which drops no rounds",
-                code=ErrorCode.INVALID_REQUEST,
-            )
-        if parts.jobs.progress.is_paused:
-            raise ConfigError(
-                "a paused node can't accept a change",
-                "resume it first",
-                code=ErrorCode.INVALID_REQUEST,
-            )
-        ledger = self._driver.snapshot().of(LedgerStatus) or LedgerStatus()
-        self._driver.post_event(AcceptChange())
-        if parts.bursts is not None:
-            parts.bursts.start_burst()
-        return ledger.keeps_model or parts.jobs.ledger_jobs.strides.consecutive_drops > 0
+        return decisions.accept_change(self._running, self._driver)
 
     def finish(self, *, force: bool = False) -> bool:
         """End an open-ended run for all members.
@@ -736,51 +672,10 @@ class Node:
                 hours, or the run is planned.
             NotRunning: The node is not running.
         """
-        parts = self._running
-        if self._pace.longest_plan:
-            raise ConfigError(
-                "this run is planned, so it ends with its members' plans",
-                "to stop one node, run `p2pnode stop`",
-                code=ErrorCode.INVALID_REQUEST,
-            )
-        if parts.access.roster.creator is None:
-            raise ConfigError(
-                "an open swarm has no creator who could end its run",
-                "run `p2pnode stop` on each node",
-                code=ErrorCode.CREATOR_ONLY,
-            )
-        if parts.access.roster.creator != parts.identity.peer:
-            raise ConfigError(
-                "only the swarm's creator can end a run for all members",
-                "run this on its node",
-                code=ErrorCode.CREATOR_ONLY,
-            )
-        if not self._pace.has_end:
-            self._check_can_finish(force=force)
-        self._driver.post_event(EndRun())
+        decisions.end_run(self._running, self._driver, self._pace, force=force)
         return self._has_final_model or (
             self._task == CUSTOM_LOOP and self._pace.phase is Phase.OVER
         )
-
-    def _check_can_finish(self, *, force: bool) -> None:
-        """The creator's ledger becomes final, however much the others have learned without it."""
-        parts = self._running
-        if parts.active_hours.suspended:
-            raise ConfigError(
-                "this node is outside its active hours, so no member would get the run's end",
-                "repeat this during those hours",
-                code=ErrorCode.NOT_CONNECTED,
-            )
-        ledger = self._driver.snapshot().of(LedgerStatus)
-        if force or ledger is None or len(parts.access.roster.members) < 2:
-            return
-        if not (self.status().peers and ledger.caught_up):
-            raise ConfigError(
-                "this node may lack the other members' latest updates, which they would discard",
-                "repeat this once it is connected to a member, and has caught up",
-                "to end the run with this node's model anyway, add --force (force=True in Python)",
-                code=ErrorCode.NOT_CONNECTED,
-            )
 
     def _follow_bursts(self) -> None:
         """An idle member stands by, so it wakes nobody, and nobody reports it as absent."""
@@ -1049,34 +944,3 @@ def setup_mismatch(
         code=ErrorCode.SETUP_MISMATCH,
         subject="sparse.check_setup",
     )
-
-
-async def _settle_ledger(writer: LedgerWriter, spare_s: float) -> None:
-    """Commit the final ledger checkpoint, and the entries that were published on leaving."""
-    try:
-        async with asyncio.timeout(LEDGER_S_MIN + spare_s):
-            await writer.settle()
-    except TimeoutError:
-        log.warning("the ledger could not be saved in time; its latest updates may be lost here")
-
-
-async def _log_lack_of_progress(parts: Components, spare_s: float) -> None:
-    if parts.ledger_writer is None or parts.trainer.trouble:
-        return
-    with suppress(P2PNodeError, TimeoutError):  # The model is saved, and the stop has a deadline.
-        async with asyncio.timeout(spare_s):
-            note = await parts.trainer.ask(DescribeLackOfProgress())
-        if note:
-            log.info("%s", note)
-
-
-def _is_lost_write(alert: Alert) -> bool:
-    """Return True for a failing write that the stop abandons. The checkpoint logs its own."""
-    parts = (StoragePart.STATE, StoragePart.HISTORY, StoragePart.BLOBS)
-    return alert.code is AlertCode.STORAGE_FAILING and alert.subject in parts
-
-
-def _has_model_to_save(parts: Components) -> bool:
-    """Return False if the trainer is down and has taken no step since the last checkpoint."""
-    has_news = not parts.trainer.trouble or parts.jobs.checkpoints.unsaved_steps > 0
-    return has_news and parts.jobs.checkpoints.is_enabled

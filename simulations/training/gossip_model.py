@@ -26,11 +26,11 @@ from p2pnode.protocols.merging.base import ModelReader
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.simulations.training.state import check_optimizer_owns_model, cloned
 from p2pnode.tasks.evaluation import mean_loss, validation_indices
-from p2pnode.tasks.runner.dp_sgd import make_steps
-from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.runner.merges import TaskMerges
-from p2pnode.tasks.runner.signals import RawSignals, make_signals
 from p2pnode.tasks.samples import Batch
+from p2pnode.tasks.training.dp_sgd import make_steps
+from p2pnode.tasks.training.local_data import UnrestrictedData
+from p2pnode.tasks.training.merges import TaskMerges
+from p2pnode.tasks.training.signals import RawSignals, make_signals
 
 
 class _OfferedBytes(OfferedModel):

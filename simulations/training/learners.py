@@ -56,14 +56,14 @@ from p2pnode.tasks.devices import resolve_device
 from p2pnode.tasks.evaluation import evaluate_module, evaluation_batch, resolve_metric
 from p2pnode.tasks.metrics import keeps_outputs
 from p2pnode.tasks.partition import cache_partitions
-from p2pnode.tasks.runner.dp_sgd import make_steps, resolve_private
-from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.step_sizes import calibrate_task
-from p2pnode.tasks.runner.trial import try_metric, try_task
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_names, shared_schema
 from p2pnode.tasks.task import Metric, Shard, Task
+from p2pnode.tasks.training.dp_sgd import make_steps, resolve_private
+from p2pnode.tasks.training.local_data import UnrestrictedData
+from p2pnode.tasks.training.local_steps import LocalSteps
+from p2pnode.tasks.training.step_sizes import calibrate_task
+from p2pnode.tasks.training.trial import try_metric, try_task
 from p2pnode.user_code.loading import name_of
 from p2pnode.user_code.merge_rules import try_rule
 

@@ -27,14 +27,14 @@ from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.disk import pack_ledger_checkpoint, unpack_ledger_checkpoint
 from p2pnode.simulations.training.state import cloned
-from p2pnode.tasks.runner.dp_sgd import make_steps
-from p2pnode.tasks.runner.host import TaskHost
-from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.runner.signals import make_signals
-from p2pnode.tasks.runner.sparse import SparseTaskLearner
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_names
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.tasks.training.dp_sgd import make_steps
+from p2pnode.tasks.training.host import TaskHost
+from p2pnode.tasks.training.local_data import UnrestrictedData
+from p2pnode.tasks.training.signals import make_signals
+from p2pnode.tasks.training.sparse import SparseTaskLearner
 
 
 class BlobKeeper(Protocol):

@@ -18,7 +18,7 @@ from p2pnode.protocols.sparse.model import UNIT
 from p2pnode.protocols.sparse.quantization import decode
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
-from p2pnode.tasks.runner.sparse import SparseTaskLearner
+from p2pnode.tasks.training.sparse import SparseTaskLearner
 
 
 class Arrival(NamedTuple):

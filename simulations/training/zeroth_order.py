@@ -11,9 +11,9 @@ import numpy as np
 from p2pnode.learning.scalars import ScalarsLearner
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.simulations.training.ledger_model import LedgerModel, SimulatedSums
-from p2pnode.tasks.runner.batch_losses import TaskLosses
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
+from p2pnode.tasks.training.batch_losses import TaskLosses
 
 # Peers accept up to 50 times the rate of a node that takes 0.05 s per entry.
 POISONER_SPEEDUP = 10

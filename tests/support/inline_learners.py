@@ -22,8 +22,8 @@ from p2pnode.protocols.api.jobs import Request, TakeSteps
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.simulations.training.ledger_model import SimulatedSums
 from p2pnode.simulations.training.sparse import SparseLedgerModel
-from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.samples import Samples
+from p2pnode.tasks.training.local_steps import LocalSteps
 
 CPU = torch.device("cpu")
 STEP_S = 0.01

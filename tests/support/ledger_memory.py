@@ -31,13 +31,13 @@ from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
-from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.learners import make_learner
-from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.signals import RawSignals
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.tasks.training.host import TaskHost
+from p2pnode.tasks.training.local_data import UnrestrictedData
+from p2pnode.tasks.training.local_steps import LocalSteps
+from p2pnode.tasks.training.signals import RawSignals
 
 # 40 MiB
 WIDTH = 1448

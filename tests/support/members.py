@@ -32,9 +32,9 @@ from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.evaluation import evaluate_module
-from p2pnode.tasks.runner.sparse import ROUND_PARTS
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
+from p2pnode.tasks.training.sparse import ROUND_PARTS
 from tests.support.core import log_of, roster_of
 from tests.support.swarm import Node, Swarm
 

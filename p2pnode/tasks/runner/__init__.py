@@ -1,1 +1,1 @@
-"""Train a `Task`: the host of the daemon and the simulator, and the training process."""
+"""The training process of a daemon or a device, which answers its node's requests."""

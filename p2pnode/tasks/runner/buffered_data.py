@@ -14,7 +14,7 @@ from p2pnode.learning.forward import call_model, evaluating
 from p2pnode.storage.sample_ring import SAMPLES_FILE
 from p2pnode.tasks.buffer import SampleBuffer
 from p2pnode.tasks.evaluation import autocast
-from p2pnode.tasks.runner.local_data import UnrestrictedData
+from p2pnode.tasks.training.local_data import UnrestrictedData
 
 # Validation samples are drawn again once this fraction of the samples is new. Not tuned.
 REDRAW_FRACTION = 1 / 16

@@ -14,11 +14,11 @@ from p2pnode.learning.session import CheckpointContent
 from p2pnode.protocols.encoding.streamed import Source, sources_of
 from p2pnode.protocols.encoding.tensors import Schema, buffers_of, named_tensors, state_of
 from p2pnode.storage.safetensors import COMPLEX
-from p2pnode.tasks.runner.host import TaskHost
-from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.rng_state import restore_rng_state, save_rng_state
 from p2pnode.tasks.running_statistics import tracked_statistics
+from p2pnode.tasks.training.host import TaskHost
+from p2pnode.tasks.training.local_data import UnrestrictedData
+from p2pnode.tasks.training.local_steps import LocalSteps
+from p2pnode.tasks.training.rng_state import restore_rng_state, save_rng_state
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,10 +26,10 @@ from p2pnode.learning.learner import Learner
 from p2pnode.protocols.encoding.tensors import named_tensors, state_of
 from p2pnode.tasks.evaluation import evaluate_module, find_nonfinite_samples
 from p2pnode.tasks.runner.evaluation_sums import PredictionCollector
-from p2pnode.tasks.runner.host import TaskHost
-from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.runner.predictor import copy_for_numpy, numpy_dtype
+from p2pnode.tasks.training.host import TaskHost
+from p2pnode.tasks.training.local_data import UnrestrictedData
+from p2pnode.tasks.training.local_steps import LocalSteps
 from p2pnode.user_code.errors import failure_location
 
 

@@ -16,12 +16,12 @@ from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.devices import select_device, suggesting_cpu
 from p2pnode.tasks.evaluation import mean_loss, resolve_metric, trained_parameters
 from p2pnode.tasks.loading import make
-from p2pnode.tasks.runner.dp_sgd import DpSgdSteps, resolve_private
 from p2pnode.tasks.runner.startup import load_data
-from p2pnode.tasks.runner.trial import Trial, try_evaluation, try_task
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.tasks.training.dp_sgd import DpSgdSteps, resolve_private
+from p2pnode.tasks.training.trial import Trial, try_evaluation, try_task
 
 
 def _try_reward(name: str, task: Task, samples: Samples, test: Samples) -> Trial:

@@ -16,11 +16,11 @@ from p2pnode.learning.models import ModelsLearner
 from p2pnode.learning.scalars import ScalarsLearner
 from p2pnode.learning.sparse.learner import unsuitable_model
 from p2pnode.protocols.spsa.parameters import trainable
-from p2pnode.tasks.runner.batch_losses import TaskLosses, spsa_model
-from p2pnode.tasks.runner.host import TaskHost
-from p2pnode.tasks.runner.merges import TaskMerges
-from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
-from p2pnode.tasks.runner.sparse import SparseTaskLearner
+from p2pnode.tasks.training.batch_losses import TaskLosses, spsa_model
+from p2pnode.tasks.training.host import TaskHost
+from p2pnode.tasks.training.merges import TaskMerges
+from p2pnode.tasks.training.rng_state import RandomStream, make_rng
+from p2pnode.tasks.training.sparse import SparseTaskLearner
 
 LEARNERS: Mapping[str, type[Learner]] = {
     "models": ModelsLearner,

@@ -14,7 +14,7 @@ from p2pnode.ipc.codec import PAYLOAD_BYTES_MAX
 from p2pnode.ipc.messages import ARRAY_KEY
 from p2pnode.learning.forward import evaluating
 from p2pnode.tasks.evaluation import autocast, evaluation_batch
-from p2pnode.tasks.runner.local_data import UnrestrictedData
+from p2pnode.tasks.training.local_data import UnrestrictedData
 from p2pnode.tasks.validation import NUM_TRIAL_SAMPLES
 from p2pnode.user_code.errors import failure_location
 

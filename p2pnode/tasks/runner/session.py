@@ -57,15 +57,15 @@ from p2pnode.tasks.loading import make
 from p2pnode.tasks.runner import startup
 from p2pnode.tasks.runner.buffered_data import BufferedData
 from p2pnode.tasks.runner.checkpointer import Checkpointer
-from p2pnode.tasks.runner.dp_sgd import DpSgdSteps, make_steps, resolve_private
 from p2pnode.tasks.runner.evaluator import ModelEvaluator
-from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.learners import learner_for, make_learner, may_use_gradients
 from p2pnode.tasks.runner.predictor import Predictor
-from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
-from p2pnode.tasks.runner.signals import make_signals
-from p2pnode.tasks.runner.step_sizes import config_entries, find_config
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.tasks.training.dp_sgd import DpSgdSteps, make_steps, resolve_private
+from p2pnode.tasks.training.host import TaskHost
+from p2pnode.tasks.training.rng_state import RandomStream, make_rng
+from p2pnode.tasks.training.signals import make_signals
+from p2pnode.tasks.training.step_sizes import config_entries, find_config
 from p2pnode.user_code.task_names import BUILT_IN
 
 Round = TypeVar("Round", ModelTrained, StepsTaken)

@@ -36,13 +36,13 @@ from p2pnode.tasks.balanced import task_for_mode
 from p2pnode.tasks.devices import select_device
 from p2pnode.tasks.evaluation import placed, trained_parameters
 from p2pnode.tasks.loading import make
-from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
-from p2pnode.tasks.runner.trial import try_task
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.tasks.training.local_data import UnrestrictedData
+from p2pnode.tasks.training.local_steps import LocalSteps
+from p2pnode.tasks.training.rng_state import RandomStream, make_rng
+from p2pnode.tasks.training.trial import try_task
 from p2pnode.tasks.validation import move_to_device
 
 

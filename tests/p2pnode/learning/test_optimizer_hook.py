@@ -22,7 +22,7 @@ from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
 from p2pnode.learning.sharing import select_shared
 from p2pnode.protocols.encoding.tensors import state_of
 from tests.p2pnode.loop.test_opacus import private_loop
-from tests.p2pnode.tasks.runner.test_dp_sgd import steps_of, task_of
+from tests.p2pnode.tasks.training.test_dp_sgd import steps_of, task_of
 from tests.support.gpu import gpu_process, record_traffic
 
 RATE = 2.0**-6

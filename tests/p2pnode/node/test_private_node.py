@@ -31,7 +31,7 @@ from p2pnode.status.node import NodeState, NodeStatus
 from p2pnode.status.serialization import from_json
 from p2pnode.storage.directory import BUDGET_FILE
 from p2pnode.tasks.digits import digits
-from tests.p2pnode.tasks.runner.test_dp_sgd import by_accountant
+from tests.p2pnode.tasks.training.test_dp_sgd import by_accountant
 from tests.support.daemons import Daemon
 from tests.support.forked_daemons import ForkedDaemon
 from tests.support.memory_transport import MemoryTransport

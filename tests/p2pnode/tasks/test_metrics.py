@@ -16,10 +16,10 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode.tasks import metrics
 from p2pnode.tasks.evaluation import evaluate_module, resolve_metric
-from p2pnode.tasks.runner.trial import try_evaluation
-from p2pnode.tasks.runner.validation import TaskValidation
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Task
+from p2pnode.tasks.training.trial import try_evaluation
+from p2pnode.tasks.training.validation import TaskValidation
 
 CPU = torch.device("cpu")
 LOGITS = torch.randn(250, 2, generator=torch.Generator().manual_seed(0)) + torch.tensor([2.0, 0.0])

@@ -22,15 +22,15 @@ from p2pnode.ipc.disclosure import disclosed_round
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.protocols.api.jobs import ModelTrained, StepsTaken, TakeSteps, TrainModel
 from p2pnode.protocols.sparse.code import UpdateHeader
-from p2pnode.tasks.runner.dp_sgd import DpSgdSteps
 from p2pnode.tasks.runner.evaluator import ModelEvaluator
-from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.runner.session import TaskSession
-from p2pnode.tasks.runner.signals import DataSignals, RawSignals
-from p2pnode.tasks.runner.steps import Steps
-from p2pnode.tasks.runner.validation import TaskValidation
 from p2pnode.tasks.samples import Batch, Samples
+from p2pnode.tasks.training.dp_sgd import DpSgdSteps
+from p2pnode.tasks.training.local_data import UnrestrictedData
+from p2pnode.tasks.training.local_steps import LocalSteps
+from p2pnode.tasks.training.signals import DataSignals, RawSignals
+from p2pnode.tasks.training.steps import Steps
+from p2pnode.tasks.training.validation import TaskValidation
 from tests.support.errors import raises
 
 DATA_TYPES = (

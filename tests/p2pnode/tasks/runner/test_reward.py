@@ -21,10 +21,10 @@ from p2pnode.protocols.api.jobs import StepsTaken, TakeSteps
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.loading import make
-from p2pnode.tasks.runner.batch_losses import spsa_model
-from p2pnode.tasks.runner.step_sizes import calibrate_task
-from p2pnode.tasks.runner.trial import try_task
 from p2pnode.tasks.samples import Samples
+from p2pnode.tasks.training.batch_losses import spsa_model
+from p2pnode.tasks.training.step_sizes import calibrate_task
+from p2pnode.tasks.training.trial import try_task
 from tests.support.commands import command
 from tests.support.daemons import Daemon
 from tests.support.daemons import start_daemon as start_daemon

@@ -22,9 +22,9 @@ from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.merging.permutation import chain_of, is_permutation_invariant, reordered
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.storage.safetensors import extract
-from p2pnode.tasks.runner import signals
 from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.tasks.training import signals
 from tests.support.learners import merge_blobs
 from tests.support.schemas import plain_bytes
 

@@ -27,9 +27,9 @@ from p2pnode.storage import durable
 from p2pnode.tasks.devices import CPU
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.loading import make
-from p2pnode.tasks.runner.dp_sgd import DpSgdSteps, resolve_private
 from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.samples import Samples
+from p2pnode.tasks.training.dp_sgd import DpSgdSteps, resolve_private
 from tests.support.errors import raises
 
 CLIP = 0.1

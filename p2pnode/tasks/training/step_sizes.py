@@ -25,9 +25,9 @@ from p2pnode.protocols.spsa.calibration import NUM_BATCHES, PASSES_MAX, calibrat
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE, NEW_RUN_HINT
 from p2pnode.storage.metadata import read_entries
-from p2pnode.tasks.runner.batch_losses import TaskLosses
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
+from p2pnode.tasks.training.batch_losses import TaskLosses
 
 HEADER_KEY = "scalars"
 PROGRESS_INTERVAL_S = 5.0

@@ -13,7 +13,7 @@ from typing import Any
 from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.protocols.api.jobs import Request, StepsTaken, TakeSteps
 from p2pnode.protocols.sparse.sync_interval import PLANNED_ROUNDS, ROUND_STEPS
-from p2pnode.tasks.runner.host import TaskHost
+from p2pnode.tasks.training.host import TaskHost
 
 # Peers' updates are applied between the parts of a round. A whole round of delay costs a third of
 # the speed-up. A part is long enough to be worth a request. Not tuned.

@@ -16,10 +16,10 @@ from p2pnode.learning.files.model_files import load_state
 from p2pnode.learning.forward import remember
 from p2pnode.protocols.encoding.tensors import Model, State, parameters_of, state_of
 from p2pnode.protocols.merging.base import ModelReader
-from p2pnode.tasks.runner.signals import DataSignals
-from p2pnode.tasks.runner.steps import Steps
-from p2pnode.tasks.runner.validation import MODEL_FAILURES
 from p2pnode.tasks.running_statistics import tracked_statistics
+from p2pnode.tasks.training.signals import DataSignals
+from p2pnode.tasks.training.steps import Steps
+from p2pnode.tasks.training.validation import MODEL_FAILURES
 
 
 class TaskMerges:

@@ -17,9 +17,9 @@ from torch.utils.data import Dataset
 
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.forward import arguments
-from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
+from p2pnode.tasks.training.local_steps import LocalSteps
 
 CPU = torch.device("cpu")
 

@@ -18,9 +18,9 @@ from torch.nn.functional import cross_entropy
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.tasks.evaluation import evaluate_module
-from p2pnode.tasks.runner.trial import Trial, try_task
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Shard, Task
+from p2pnode.tasks.training.trial import Trial, try_task
 from tests.support.errors import raises
 
 CPU = torch.device("cpu")

@@ -30,11 +30,11 @@ from p2pnode.tasks.evaluation import (
     mean_loss,
     validation_indices,
 )
-from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
-from p2pnode.tasks.runner.validation import MODEL_FAILURES, TaskValidation
 from p2pnode.tasks.running_statistics import measure_statistics, tracked_statistics
 from p2pnode.tasks.samples import Batch
+from p2pnode.tasks.training.local_data import UnrestrictedData
+from p2pnode.tasks.training.rng_state import RandomStream, make_rng
+from p2pnode.tasks.training.validation import MODEL_FAILURES, TaskValidation
 
 # A merge takes two forward passes over these batches, which is the time of about 3 steps.
 MAX_VALIDATION_BATCHES = 4

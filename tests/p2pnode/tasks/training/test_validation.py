@@ -20,9 +20,9 @@ from p2pnode.learning.files.model_files import load_state
 from p2pnode.learning.score import Score
 from p2pnode.learning.scoring.scorer import regression
 from p2pnode.protocols.encoding.tensors import Model
-from p2pnode.tasks.runner.validation import TaskValidation
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Shard, Task
+from p2pnode.tasks.training.validation import TaskValidation
 from tests.support.processes import environment
 from tests.support.tasks import make_task
 from tests.support.waiting import COME_S
@@ -90,7 +90,7 @@ def trained(**changes: Any) -> tuple[Task, Samples]:
 SCORING_SCRIPT = """
 import sys
 from copy import deepcopy
-from tests.p2pnode.tasks.runner.test_validation import one_class, compare, trained
+from tests.p2pnode.tasks.training.test_validation import one_class, compare, trained
 
 task, test = trained()
 assert compare(task, test, deepcopy(task.model.state_dict()), one_class(task.model, 5))[1].parts

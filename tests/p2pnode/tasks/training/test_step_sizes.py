@@ -21,8 +21,8 @@ from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.runner.session import TaskSession
-from p2pnode.tasks.runner.step_sizes import calibrate_task
 from p2pnode.tasks.samples import Samples
+from p2pnode.tasks.training.step_sizes import calibrate_task
 from tests.support.errors import raises
 
 VALID = {"lr": 1e-3, "epsilon": 1e-2, "scale": 1.0}
@@ -49,7 +49,7 @@ def calibrated(task: Task) -> ScalarsConfig:
 def test_long_calibration_shows_its_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("p2pnode.tasks.runner.step_sizes.PROGRESS_INTERVAL_S", 0.0)
+    monkeypatch.setattr("p2pnode.tasks.training.step_sizes.PROGRESS_INTERVAL_S", 0.0)
     start(tmp_path)
     done, total = map(int, re.findall(r" (\d+) ", capsys.readouterr().err.splitlines()[-1]))
     assert total / 4 < done <= total

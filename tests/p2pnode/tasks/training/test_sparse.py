@@ -19,9 +19,9 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.tasks.digits import digits
-from p2pnode.tasks.runner.batch_feed import BatchError
 from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.tasks.training.batch_feed import BatchError
 from tests.protocols.sparse.test_code import largest_entry
 from tests.support.errors import raises
 from tests.support.learners import flat_parameters, move
@@ -210,7 +210,7 @@ def test_the_shared_model_keeps_up_with_large_changes(tmp_path: Path) -> None:
 
 def test_float64_model_is_refused(tmp_path: Path) -> None:
     with raises(ErrorCode.UNSUITABLE_MODE, "model") as caught:
-        learner(tmp_path, "a", "tests.p2pnode.tasks.runner.test_sparse:double_task")
+        learner(tmp_path, "a", "tests.p2pnode.tasks.training.test_sparse:double_task")
     caught.match("torch.float64")
 
 

@@ -33,11 +33,11 @@ from p2pnode.protocols.spsa.parameters import keeping_memory
 from p2pnode.tasks.balanced import without_balancing
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.evaluation import trained_parameters
-from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.validation import is_stateless
 from p2pnode.tasks.samples import Batch, SampleError, Samples
 from p2pnode.tasks.task import Task
+from p2pnode.tasks.training.local_data import UnrestrictedData
+from p2pnode.tasks.training.local_steps import LocalSteps
+from p2pnode.tasks.training.validation import is_stateless
 from p2pnode.user_code.errors import failure_location
 
 # Standard deviation that the noise of all steps adds to a weight. Of values from 0.03 to 1, this

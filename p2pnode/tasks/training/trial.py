@@ -24,10 +24,10 @@ from p2pnode.protocols.encoding.tensors import Role, parameters_of, schema_of, s
 from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.evaluation import autocast, evaluation_batch, resolve_metric
 from p2pnode.tasks.metrics import NotANumber, make_accumulator
-from p2pnode.tasks.runner.batch_feed import BatchError
-from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.tasks.training.batch_feed import BatchError
+from p2pnode.tasks.training.local_steps import LocalSteps
 from p2pnode.tasks.validation import naming_task
 from p2pnode.user_code.errors import describe_type, failure_location
 

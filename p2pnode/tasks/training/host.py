@@ -19,9 +19,9 @@ from p2pnode.learning.host import Host
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State, parameters_of, state_of
 from p2pnode.tasks.evaluation import model_device, trained_parameters
-from p2pnode.tasks.runner.signals import DataSignals
-from p2pnode.tasks.runner.steps import Steps
 from p2pnode.tasks.running_statistics import tracked_statistics
+from p2pnode.tasks.training.signals import DataSignals
+from p2pnode.tasks.training.steps import Steps
 
 # A round ends early after this many, and fails if they are most of its steps.
 FAILED_STEPS_MAX = 10

@@ -34,13 +34,6 @@ from p2pnode.learning.forward import call_model
 from p2pnode.protocols.encoding.frozen import FrozenWatch
 from p2pnode.protocols.encoding.tensors import parameters_of, state_of
 from p2pnode.tasks.evaluation import autocast, find_nonfinite_samples, trained_parameters
-from p2pnode.tasks.runner.batch_feed import BatchError, BatchFeed
-from p2pnode.tasks.runner.optimizers import (
-    copy_rate,
-    have_same_structure,
-    plain_settings,
-    qualified_name,
-)
 from p2pnode.tasks.running_statistics import (
     has_finite_statistics,
     measure_statistics,
@@ -48,6 +41,13 @@ from p2pnode.tasks.running_statistics import (
 )
 from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.tasks.task import Task
+from p2pnode.tasks.training.batch_feed import BatchError, BatchFeed
+from p2pnode.tasks.training.optimizers import (
+    copy_rate,
+    have_same_structure,
+    plain_settings,
+    qualified_name,
+)
 from p2pnode.user_code.errors import failure_location
 
 LEFT_OUT_MAX = 1000  # More excluded samples point to a fault in the task, not in the data.
