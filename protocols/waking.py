@@ -5,7 +5,8 @@ together, and rest together: each update of an unsatisfied peer wakes a satisfie
 rounds, which end early once that peer is satisfied.
 
 A peer may never be satisfied, or may lie. So a member serves each peer for a limited number of
-rounds. It then ignores that peer until those rounds have taken only a small share of the time.
+rounds. It then ignores that peer until those rounds make up at most 8% of the time since they
+began.
 
 This module is the same for all modes. `p2pnode.node.jobs.bursts` decides whether a member is
 satisfied, and a progress record tells the others.

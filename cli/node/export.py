@@ -196,7 +196,7 @@ def _show_dated_models(run: Run, screen: Screen) -> None:
     if rows and not screen.as_json:
         screen.show_table(("number", "saved", "test loss", "size", "occasion"), rows)
     else:
-        message = f"the run '{printable(run.label)}' has no dated models; --run selects another"
+        message = f"the run '{printable(run.label)}' has no dated models yet"
         screen.answer({"run": run.label, "models": documents}, message=message)
 
 

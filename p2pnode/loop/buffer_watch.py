@@ -56,8 +56,8 @@ class BufferWatch:
         if others := changed - self._copies:
             notify(
                 f"warning: these frozen parameters change during training, but are not shared: "
-                f"{list_names(others)}; members end with different models, unless the script pools "
-                "them with swarm.mean()"
+                f"{list_names(others)}",
+                "to end with one model at all sites, pool them with swarm.mean()",
             )
         if copies := changed & self._copies:
             notify(f"each member keeps its own values of the frozen copies {list_names(copies)}")
@@ -77,6 +77,6 @@ class BufferWatch:
         if changed:
             self._names -= changed
             notify(
-                f"these buffers change during training, but are not shared: {list_names(changed)}; "
-                "each member keeps its own values, and only trainable parameters are merged"
+                f"these buffers change during training, but are not shared: {list_names(changed)}",
+                "to share a buffer, make it a parameter",
             )

@@ -28,9 +28,9 @@ from p2pnode.notices import notify
 from p2pnode.status.evaluation import EVALUATION_LABEL
 from p2pnode.storage.runs import TRAIN_AGAIN_HINT
 
-RUN_HAS_ENDED = (
-    "warning: the other members have finished the run, so your further steps don't count; close() "
-    "loads the final model"
+RUN_HAS_ENDED = with_hints(
+    "warning: the other members have finished the run, so your further steps don't count",
+    "end the training, so that the swarm closes and loads the final model",
 )
 
 T = TypeVar("T")

@@ -22,7 +22,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from p2pnode.config.config import CUSTOM_LOOP, Config
-from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning, P2PNodeError
+from p2pnode.errors import (
+    ConfigError,
+    ErrorCode,
+    NodeStartedByImport,
+    NotRunning,
+    P2PNodeError,
+    with_hints,
+)
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import Predict, ReadWeights, TrainerSettings
 from p2pnode.network.access.admin import AccessAdmin
@@ -501,7 +508,8 @@ class Node:
         members = contributions(members_of(self._driver.snapshot()))
         log.info("%s", printable(describe_run(parts.run.id.hex(), parts.run.name, digest, members)))
         if self._entry.is_finished:
-            log.info("that run had finished before this start; to train again, %s", NEW_RUN_HINT)
+            line = "that run had finished before this start"
+            log.info("%s", with_hints(line, f"to train again, {NEW_RUN_HINT}"))
         elif not self.config.evaluate_only:
             if self.config.mode_spec.exchanges_models:
                 log.info("that is this node's model; %s", MODELS_DIFFER)

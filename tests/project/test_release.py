@@ -121,7 +121,7 @@ def test_status_reports_missing_miniupnpc(monkeypatch: pytest.MonkeyPatch) -> No
     nat = NatStatus(upnp=mapping.status())
     [alert] = derive_alerts(NodeStatus(state=NodeState.RUNNING, peer_id="12D3KooWalice", nat=nat))
     assert alert.code is AlertCode.UPNP_FAILED
-    assert "p2pnode[upnp]" in alert.remedy
+    assert "p2pnode[upnp]" in alert.hints[0]
 
 
 @pytest.mark.parametrize(

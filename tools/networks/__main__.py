@@ -133,7 +133,9 @@ def start_member(town: Town, data_dir: Path, home: Place, flags: list[str]) -> d
 
 
 def alerts(status: dict[str, Any]) -> dict[str, str]:
-    return {alert["code"]: f"{alert['message']}; {alert['remedy']}" for alert in status["alerts"]}
+    return {
+        alert["code"]: "; ".join([alert["message"], *alert["hints"]]) for alert in status["alerts"]
+    }
 
 
 def watch(town: Town, started_at: float, seconds: float) -> dict[str, float]:

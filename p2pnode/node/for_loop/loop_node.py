@@ -76,9 +76,9 @@ from p2pnode.status.progress import SwarmProgress, collect_progress
 from p2pnode.storage.directory import LOG_FILE
 from p2pnode.storage.runs import RunState
 
-RUN_WAS_ENDED = (
-    "warning: the swarm's creator has ended the run, so your further steps don't count; close() "
-    "loads the final model"
+RUN_WAS_ENDED = Notice(
+    "warning: the swarm's creator has ended the run, so your further steps don't count",
+    ("end the training, so that the swarm closes and loads the final model",),
 )
 
 
@@ -211,7 +211,7 @@ class LoopNode(Node):
                 self._send_terms(terms)
             case PaceChanged(pace):
                 if pace.end_reason is EndReason.CREATOR and not self._pace.has_stopped:
-                    self._send(Notice(RUN_WAS_ENDED))
+                    self._send(RUN_WAS_ENDED)
                 self._follow_pace(pace)
                 self._send(effect)
             case MeanReturned() if self._mean is not None and not self._mean.done():

@@ -5,8 +5,8 @@ burst. But if a burst ends near the loss at which it began, or at which the last
 first rests, so that a converged model costs little CPU time. News ends a rest at once: a clearly
 higher test loss, or a much fuller buffer.
 
-A satisfied node still trains during the bursts of its peers; see `protocols.waking`. That serves
-its own samples too, so its rest then begins again.
+A satisfied node still trains during the bursts of its peers; see `protocols.waking`. Those rounds
+train on its own samples too, so they restart the timer of its rest.
 """
 
 from __future__ import annotations

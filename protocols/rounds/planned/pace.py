@@ -4,16 +4,16 @@
   shrinks toward the end, so that all members are in their last round when the first finishes.
   It also waits for the others' updates; see `transit`, and `gradients` if it shares those.
 * The run's *position* is the published fraction of the slowest member that is waited for. It never
-  falls. A member's steps before that position, or before its last update, are discarded. It takes
-  them without a quorum, while the others wait.
+  falls. A member's steps before that position, or before its last update, are discarded. It still
+  runs those steps to catch up, and needs no quorum for them. The others wait for it.
 * A member that has finished, or does not train, waits until all have finished with one ledger.
   It then *freezes* that ledger. Its run is over once the others have frozen it too, or have given
   it up, as they do if an absent member returns just then. If most members have frozen another
   ledger, it adopts that. In an open-ended run, the ledger that the creator has frozen decides.
 
 `attendance` decides who is waited for. The position can pass a member only while it is away. So a
-member believes a further position only from those with which it was out of touch, and only if they
-are most of the members that it hears. A false claim thus costs a connected member only time.
+member accepts that the run has moved past it only if most of the members that it hears say so, and
+it had lost contact with them. A false claim thus costs a connected member only time.
 """
 
 from __future__ import annotations

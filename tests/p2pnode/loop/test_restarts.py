@@ -105,7 +105,7 @@ def test_a_person_lets_the_run_go_on_and_the_member_returns_at_its_position(
         alerts = [
             each for each in ann.swarm.status().alerts if each.code is AlertCode.MEMBER_ABSENT
         ]
-        return re.findall(r"export --dated (\d+)", "".join(each.remedy for each in alerts))
+        return re.findall(r"export --dated (\d+)", "".join(map(str, alerts)))
 
     wait_for(find_dated_model, "the alert")
     earlier = tmp_path / "earlier.safetensors"

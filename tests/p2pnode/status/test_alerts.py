@@ -85,7 +85,7 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
         "8 Mbit/s",
     ),
     AlertCode.RUN_WAITING: (
-        {"holdup": {"cause": "silent", "message": "waiting for bob", "remedy": "proceed"}},
+        {"holdup": {"cause": "silent", "message": "waiting for bob", "hints": ["proceed"]}},
         "bob",
     ),
     AlertCode.MEMBER_OFFLINE: (
@@ -154,7 +154,7 @@ def test_members_in_other_runs_explain_why_there_are_no_peers() -> None:
     [alert] = status_with(peers=0, uptime_s=100.0, visitors=[VISITOR]).alerts
     assert alert.code is AlertCode.NO_PEERS
     assert "fold-2" in alert.message
-    assert "--run" in alert.remedy
+    assert "--run" in alert.hints[0]
 
 
 def test_unequal_plans_need_no_note_with_similar_data_or_a_privacy_budget() -> None:
@@ -189,7 +189,7 @@ def test_a_refused_guest_is_not_advised_to_fix_its_network() -> None:
     joining = {"reach": "local", "failed": ["/ip4/10.0.0.1/tcp/1"]}
     alerts = status_with(peers=0, joining=joining, refusals=[REFUSAL]).alerts
     [alert] = (alert for alert in alerts if alert.code is AlertCode.NOT_ADMITTED)
-    assert "another swarm" in alert.remedy
+    assert "another swarm" in alert.hints[0]
     assert ACROSS_NETWORKS not in str(alert)
 
 
@@ -213,8 +213,9 @@ def test_each_condition_raises_one_alert_that_the_doctor_reports(code: AlertCode
     assert alert.code is code
     assert from_json(NodeStatus, json.loads(json.dumps(to_json(status)))) == status
     assert value in alert.message
-    assert alert.remedy
-    assert any(line.endswith(str(alert)) for line in doctor_lines(status))
+    assert alert.hints
+    shown = "\n".join(doctor_lines(status))
+    assert all(text in shown for text in (alert.message, f"[{alert.code}]", *alert.hints))
 
 
 def test_every_code_is_documented_with_its_severity() -> None:
@@ -246,7 +247,7 @@ def test_a_refusal_names_the_member_and_how_to_start_over() -> None:
     [alert] = status_with(refused_members=[REFUSED]).alerts
     assert alert.subject == BOB["id"]
     assert BOB["name"] in alert.message
-    assert NEW_RUN_HINT in alert.remedy
+    assert NEW_RUN_HINT in alert.hints[-1]
 
 
 def test_the_figures_of_a_member_accuse_nobody() -> None:
@@ -275,7 +276,7 @@ def test_logs_an_alert_when_it_appears_escalates_and_clears(
 def test_banned_node_reports_its_ban_and_how_to_rejoin() -> None:
     (alert,) = status_with(refusals=[REFUSAL | {"kind": "banned"}]).alerts
     assert "this node is banned" in alert.message
-    assert "new data directory" in alert.remedy
+    assert "new data directory" in alert.hints[0]
 
 
 @pytest.mark.realtime

@@ -46,7 +46,7 @@ def test_a_wait_names_its_cause_and_the_command_that_ends_it(
     assert holdup is not None
     assert holdup.cause is cause
     assert all(fact in str(holdup) for fact in facts)
-    assert "p2pnode proceed --data-dir site" in holdup.remedy
+    assert "p2pnode proceed --data-dir site" in holdup.hints[-1]
 
 
 def test_the_patience_is_not_promised_to_end_a_wait_for_the_quorum() -> None:
@@ -67,5 +67,5 @@ def test_a_slower_member_or_link_needs_no_remedy(
 ) -> None:
     holdup = find_holdup(progress, Path("site"), NOW)
     assert holdup is not None
-    assert (holdup.cause, holdup.remedy) == (cause, "")
+    assert (holdup.cause, holdup.hints) == (cause, ())
     assert find_holdup(NOBODY, Path("site"), NOW) is None

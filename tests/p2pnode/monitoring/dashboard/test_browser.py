@@ -186,7 +186,7 @@ async def test_timeline_shows_a_partition(page: Page) -> None:
         await read_everywhere(page)
 
 
-async def test_shows_an_alert_with_its_remedy_and_code(page: Page, tmp_path: Path) -> None:
+async def test_shows_an_alert_with_its_hints_and_code(page: Page, tmp_path: Path) -> None:
     status = NodeStatus(
         state=NodeState.RUNNING,
         peer_id="12D3KooWalice",
@@ -200,13 +200,16 @@ async def test_shows_an_alert_with_its_remedy_and_code(page: Page, tmp_path: Pat
         await page.open(dashboard.url)
         await page.until("document.getElementById('condition')?.dataset.severity === 'error'")
         shown = await page.run("document.getElementById('condition-text').textContent")
-        assert shown == str(status.alerts[0])
+        alert = status.alerts[0]
+        assert shown == f"{alert.message} [{alert.code}]"
+        hints = await page.run("[...document.querySelectorAll('.hint')].map((p) => p.textContent)")
+        assert hints == list(alert.hints)
         await read_everywhere(page)
         (tmp_path / "alert.png").write_bytes(await page.screenshot())
 
 
 async def test_shows_progress_and_does_not_headline_a_note(page: Page, tmp_path: Path) -> None:
-    note = Alert(code=AlertCode.UPNP_FAILED, severity=Severity.INFO, message="no UPnP", remedy="")
+    note = Alert(code=AlertCode.UPNP_FAILED, severity=Severity.INFO, message="no UPnP")
     alice = Contribution(
         id="alice", name="alice", steps=250, plan=1000, is_partial=False, is_missing=False
     )

@@ -130,7 +130,7 @@ def test_lists_errors_before_warnings() -> None:
         ("bob", "warning", AlertCode.DATA_CAP_REACHED),
         ("carol", "warning", AlertCode.DATA_CAP_REACHED),
     ]
-    assert "p2pnode run --data-dir /x/alice" in alerts[0]["remedy"]
+    assert "p2pnode run --data-dir /x/alice" in alerts[0]["hints"][0]
     assert "no memory" in alerts[1]["message"]
 
 

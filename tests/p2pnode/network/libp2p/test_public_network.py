@@ -125,7 +125,7 @@ def test_invitation_does_not_opt_a_guest_in(internet: Internet) -> None:
     town.daemon("bob", home, "--join", invitation)
     wait_for(lambda: LinkFailure.NEEDS_PUBLIC_NETWORK in internet.dial_errors("bob"), "the dial")
     wait_for(lambda: AlertCode.NOT_ADMITTED in internet.alerts("bob"), "the alert")
-    remedies = {alert["code"]: alert["remedy"] for alert in town.status("bob")["alerts"]}
+    remedies = {alert["code"]: alert["hints"][0] for alert in town.status("bob")["alerts"]}
     assert "P2PNODE_PUBLIC_NETWORK" in remedies[AlertCode.NOT_ADMITTED]
     assert town.status("bob")["nat"]["public_network"] is None
     assert not town.status("bob")["nat"]["relay_nodes"]
