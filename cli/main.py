@@ -140,10 +140,12 @@ def explain(error: BaseException) -> tuple[ExitStatus, str]:
             return ExitStatus.FAILED, str(error)
         case FileNotFoundError() if "No usable temporary directory" in str(error):
             return ExitStatus.BAD_INPUT, with_hints(
-                error.strerror, "set TMPDIR to a writable directory"
+                str(error.strerror), "set TMPDIR to a writable directory"
             )
         case OSError():
-            return ExitStatus.FAILED, with_hints(error, "set P2PNODE_DEBUG=1 for the traceback")
+            return ExitStatus.FAILED, with_hints(
+                str(error), "set P2PNODE_DEBUG=1 for the traceback"
+            )
     return ExitStatus.FAILED, with_hints(
         f"unexpected {type(error).__name__}: {error}",
         "report this, with the traceback from P2PNODE_DEBUG=1",

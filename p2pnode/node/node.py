@@ -371,7 +371,7 @@ class Node:
         settled = await parts.jobs.finish()
         deadline = time.monotonic() + parts.jobs.save_s_max
         if self._refusal is None:  # Before `Leave`, after which the core has no jobs.
-            await shutdown.save_final_checkpoint(parts, settled=settled)
+            await self._save_final_checkpoint(parts, settled)
             if settled and self._task != CUSTOM_LOOP:
                 await shutdown.log_lack_of_progress(parts, max(0.0, deadline - time.monotonic()))
         elif not self._entry.is_resumed:  # The next start must not continue from its steps.
@@ -381,6 +381,10 @@ class Node:
         await shutdown.close_links(self._driver)
         if parts.ledger_writer is not None:
             await shutdown.settle_ledger(parts.ledger_writer, max(0.0, deadline - time.monotonic()))
+
+    async def _save_final_checkpoint(self, parts: Components, settled: bool) -> None:
+        """A subclass may save more."""
+        await shutdown.save_final_checkpoint(parts, settled=settled)
 
     # Background work
 

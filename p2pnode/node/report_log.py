@@ -48,7 +48,9 @@ CHECKPOINT_LEVELS = {
 }
 
 
-def log_report(report: fx.Report, address: str, name_of: Callable[[PeerId], str]) -> None:
+def log_report(
+    report: fx.Report, address: str, name_of: Callable[[PeerId], str] = peer_text
+) -> None:
     """Log a report. Peers' faults are rate-limited, and their text is quoted."""
     if report.kind is ReportKind.PEER_FAULT:
         peer = peer_text(report.peer) if report.peer is not None else "-"

@@ -201,12 +201,12 @@ def _check_tensors(task: Task) -> None:
     try:
         tensors.state_of(task.model)  # Checkpoints also hold the tensors that are not shared.
     except tensors.ModelError as error:
-        raise _invalid("model", error, "make it a buffer with persistent=False") from None
+        raise _invalid("model", str(error), "make it a buffer with persistent=False") from None
     try:
         schema = shared_schema(task, base=b"")  # Hashing the frozen parameters is not needed here.
         tensors.check(schema, tensors.state_of(task.model, {spec.name for spec in schema.tensors}))
     except tensors.ModelError as error:
-        raise _invalid("model", error, "keep it local with Task(share=…)") from None
+        raise _invalid("model", str(error), "keep it local with Task(share=…)") from None
 
 
 def _check_model(model: object) -> None:

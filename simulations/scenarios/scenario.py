@@ -49,7 +49,7 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
                 Attack(self.attack)
         except ValueError as error:
             raise ConfigError(
-                error, "join several with +", code=ErrorCode.UNKNOWN_NAME, subject="attack"
+                str(error), "join several with +", code=ErrorCode.UNKNOWN_NAME, subject="attack"
             ) from None
         for key, message in _conflicts(self):
             raise ConfigError(message, code=ErrorCode.CONFLICTING_SETTINGS, subject=key)
@@ -187,7 +187,7 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
             return replace(LAPTOP, **changed)
         except ValueError as error:
             raise ConfigError(
-                error, "change [limits]", code=ErrorCode.INVALID_VALUE, subject="limits"
+                str(error), "change [limits]", code=ErrorCode.INVALID_VALUE, subject="limits"
             ) from None
 
 

@@ -21,7 +21,7 @@ from p2pnode.cli import commands, main, render
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import decode, encode
 from p2pnode.config.loading import load
-from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning, split_hints
 from p2pnode.node.trainers.supervisor import TrainerSupervisor
 from tests.p2pnode.config.test_invitation import ONE
 from tests.support.commands import command
@@ -116,7 +116,7 @@ def test_every_error_has_a_status(error: BaseException, status: ExitStatus) -> N
     found, sentence = main.explain(error)
     assert found is status
     assert sentence
-    assert "\n" not in sentence
+    assert "\n" not in split_hints(sentence)[0]
 
 
 def test_prints_version() -> None:
@@ -246,7 +246,7 @@ def test_debug_shows_the_traceback(tmp_path: Path) -> None:
     done = command("run", "--data-dir", tmp_path, "--set", "swrm=x", P2PNODE_DEBUG="1")
     assert done.returncode == ExitStatus.BAD_INPUT, "the same as without"
     assert "Traceback" in done.stderr
-    assert "swarm" in done.stderr.splitlines()[-1]
+    assert "swarm" in done.stderr.rpartition("p2pnode: ")[2]
 
 
 @pytest.mark.realtime

@@ -38,7 +38,9 @@ PLACEHOLDERS = {
     r"/tcp/\d+|(?<=127.0.0.1):\d+": "<port>",
 }
 # Whether a daemon logs these lines depends on the speed of the machine.
-BY_CHANCE = re.compile(r"^(learning|disconnected|cleared)|stalled|no-peers|publishing-held-back")
+BY_CHANCE = re.compile(
+    r"^(learning|disconnected|cleared)|stalled|not clearly better|no-peers|publishing-held-back"
+)
 
 
 def check_story(name: str, outputs: dict[str, list[str]], directory: Path) -> None:
@@ -130,7 +132,8 @@ def test_a_daemon_logs_its_day(start_daemon: Callable[..., Daemon], tmp_path: Pa
     assert ann.process.wait(COME_S) == bob.process.wait(COME_S) == 0
 
     log = ann.log.read_text().replace(f"{tmp_path}/", "")
-    log = re.sub(r"12D3Koo\w+|\b\w*\d[\w.,]*(?<![.,])", "#", log)
+    log = re.sub(r"\b(?!p2p|ip4)\w*\d[\w.,]*(?<![.,])", "#", log)
+    log = log.replace("; # dropped", "")  # A late member's first round may be far too long.
     log = re.sub(r"(connected to|updates from) \S+", r"\1 bob", log)  # Its name may come later.
     records = re.split(r"^([A-Z]+):[\w.#]+:", log, flags=re.MULTILINE)[1:]
     pairs = zip(records[::2], records[1::2], strict=True)

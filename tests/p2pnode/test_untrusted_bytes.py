@@ -152,10 +152,16 @@ def rsa_key(size: int) -> bytes:
 
     The parser starts by inverting one prime modulo the other.
     """
-    from Crypto.Util.asn1 import DerSequence
+
+    def der(tag: int, content: bytes) -> bytes:
+        if len(content) < 0x80:
+            return bytes([tag, len(content)]) + content
+        return bytes([tag, 0x82]) + len(content).to_bytes(2, "big") + content
 
     primes = [int.from_bytes(os.urandom(size), "big") | 1 for _ in "pq"]
-    return DerSequence([0, 35, 5, 7, *primes, 1, 1, 1]).encode()
+    numbers = [0, 35, 5, 7, *primes, 1, 1, 1]
+    integers = (der(0x02, each.to_bytes(each.bit_length() // 8 + 1, "big")) for each in numbers)
+    return der(0x30, b"".join(integers))
 
 
 def handshake(kind: int, key: bytes, extensions: int = 0) -> Callable[[bytes], bytes]:

@@ -296,6 +296,6 @@ def test_attacks_are_selected_by_name_and_combined() -> None:
         load("attacks", ["attack=flip+ailie"])
     assert "'ailie'" in str(caught.value)
     assert "alie, " in str(caught.value)
-    assert "\n" not in str(caught.value)
+    assert "\n" not in caught.value.headline
     with raises(ErrorCode.CONFLICTING_SETTINGS, "attack"):
         load("sparse", ["attack=flip"])

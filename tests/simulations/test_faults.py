@@ -185,7 +185,7 @@ def test_rejects_invalid_contact_line(
     trace.write_text(line + "\n")
     with raises(code, subject) as caught:
         read_contacts(trace, 3)
-    assert "\n" not in str(caught.value)
+    assert "\n" not in caught.value.headline
     with raises(ErrorCode.UNREADABLE_FILE, "contacts"):
         read_contacts(tmp_path / "none.txt", 3)
 

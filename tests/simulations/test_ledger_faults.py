@@ -100,7 +100,7 @@ def test_rejects_invalid_config(changes: dict[str, Any], named: str) -> None:
     with raises(ErrorCode.INVALID_VALUE) as caught:
         make_learners(**changes)
     assert named in str(caught.value)
-    assert "\n" not in str(caught.value)
+    assert "\n" not in caught.value.headline
 
 
 def test_scenario_overrides_the_tasks_config() -> None:

@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 
 from p2pnode.cli import commands, render
 from p2pnode.cli.plot import check_file
-from p2pnode.errors import ErrorCode, P2PNodeError
+from p2pnode.errors import ErrorCode, P2PNodeError, split_hints
 from p2pnode.simulations.experiment import runner
 from p2pnode.simulations.parallel import run_all
 from p2pnode.simulations.scenarios.loading import build, load, read_file, shipped
@@ -125,7 +125,7 @@ def test_overrides_and_seed_apply_to_a_file(tmp_path: Path) -> None:
 def test_rejects_invalid_scenario(changes: list[str], code: ErrorCode, subject: str | None) -> None:
     with raises(code, subject) as caught:
         load("quickstart", changes)
-    assert "\n" not in str(caught.value)
+    assert "\n" not in caught.value.headline
 
 
 @pytest.mark.parametrize(
@@ -418,7 +418,7 @@ def test_invalid_input_exits_with_status_2(
     assert (status, stdout) == (2, "")
     assert printed_code(stderr) is code
     assert named in stderr
-    assert len(stderr.strip().splitlines()) == 1
+    assert "\n" not in split_hints(stderr.strip())[0]
 
 
 @pytest.mark.long

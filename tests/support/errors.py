@@ -34,6 +34,6 @@ def raises_violation(code: Violation) -> Iterator[pytest.ExceptionInfo[RemoteErr
 
 def printed_code(stderr: str) -> ErrorCode:
     """Return the code of the error that a command printed last."""
-    match = re.search(r" \[([a-z0-9-]+)\]\n?\Z", stderr)
+    match = re.search(r" \[([a-z0-9-]+)\](\n  hint: .*)*\n?\Z", stderr)
     assert match, f"expected an error code at the end of {stderr!r}"
     return ErrorCode(match[1])

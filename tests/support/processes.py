@@ -162,11 +162,11 @@ SOMEBODY = "12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X"
 
 
 def bad_input(done: subprocess.CompletedProcess[str], *words: str) -> None:
-    """Assert exit status 2, an empty stdout, and one sentence with these words on stderr."""
+    """Assert exit status 2, an empty stdout, and one message with these words on stderr."""
     assert done.returncode == ExitStatus.BAD_INPUT, (done.stdout, done.stderr)
     assert done.stdout == ""
     assert "Traceback" not in done.stderr
     lines = [line for line in done.stderr.splitlines() if line.startswith("p2pnode: ")]
     assert len(lines) == 1, done.stderr
     for word in words:
-        assert word in lines[0]
+        assert word in done.stderr[done.stderr.index(lines[0]) :]

@@ -304,7 +304,7 @@ IN_ROUND = {"activity": "training", "round": 47, "trained": 38, "aggregated": 1}
         ({"faults": {"forged offer": 3}}, "3×.*forged offer"),
         (
             {"harmful": ["eve"]},
-            f"`p2pnode peers ban eve --data-dir alice`.*{AlertCode.HARMFUL_PEER}",
+            f"(?s){AlertCode.HARMFUL_PEER}.*`p2pnode peers ban eve --data-dir alice`",
         ),
         ({"nat": {"reachability": "unknown"}}, r"\nreach.*unknown: no relay has tried to dial"),
     ],

@@ -258,7 +258,7 @@ def test_invalid_file_raises_one_line_error_that_names_the_file(
         load(environ=home)
     for detail in (str(directory / CONFIG_FILE), *details):
         assert detail in str(caught.value)
-    assert "\n" not in str(caught.value)
+    assert "\n" not in caught.value.headline
 
 
 @pytest.mark.parametrize(

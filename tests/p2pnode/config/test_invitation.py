@@ -321,7 +321,7 @@ def test_omits_addresses_that_do_not_fit() -> None:
 def test_reports_each_kind_of_damage(text: str, code: ErrorCode) -> None:
     with raises(code) as caught:
         decode(text)
-    assert "\n" not in str(caught.value)
+    assert "\n" not in caught.value.headline
 
 
 @given(st.binary(max_size=300))

@@ -28,5 +28,5 @@ def test_names_only_learned_buffers_and_only_once(capsys: pytest.CaptureFixture[
         if step > 10:
             model.codebook = model.get_buffer("codebook") + 1
         watch.on_step()
-    [line] = capsys.readouterr().err.splitlines()
+    [line, _] = capsys.readouterr().err.splitlines()
     assert [name for name, _ in model.named_buffers() if repr(name) in line] == ["codebook"]

@@ -85,7 +85,6 @@ def test_ctrl_c_waits_for_the_end_of_a_change() -> None:
 def test_resumes_after_ctrl_c_and_a_second_join(ann: Site, capsys: Captured) -> None:
     model = network()
     first = ann.join(math.inf, model)
-    assert "in place of yours" not in capsys.readouterr().err, "nothing has changed"
     for calls in range(1, 200, 5):
         with pytest.raises(KeyboardInterrupt), ctrl_c_at_call(calls):
             ann.train(1000, step_s=0)

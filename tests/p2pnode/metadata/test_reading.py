@@ -16,7 +16,7 @@ import p2pnode
 from p2pnode import ErrorCode
 from p2pnode.config.addresses import PUBLIC_NETWORK
 from p2pnode.config.invitation import Invitation, decode, encode
-from p2pnode.config.public_network import OPT_IN_REMEDY
+from p2pnode.config.public_network import OPT_IN_HINT
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.monitoring.client import ask
 from p2pnode.network.access import key_file
@@ -176,4 +176,4 @@ def test_task_uses_the_public_network_only_if_its_node_does(
     (tmp_path / "blobs").mkdir()
     with raises(ErrorCode.METADATA_UNAVAILABLE) as raised:
         TaskSession(settings, tmp_path / "blobs")
-    assert (OPT_IN_REMEDY in str(raised.value)) is not opts_in
+    assert (OPT_IN_HINT in str(raised.value)) is not opts_in

@@ -147,7 +147,7 @@ def test_data_cap_stops_bulk_then_everything() -> None:
 
 def test_too_low_rates_are_rejected() -> None:
     Rates(RATE_MIN, RATE_MIN)
-    with pytest.raises(ConfigError, match=r"max_upload.*10 kB.*9.99 kB"):
+    with pytest.raises(ConfigError, match=r"(?s)max_upload.*10 kB.*9.99 kB"):
         Rates(upload=9_990)
     with pytest.raises(ConfigError, match="max_download"):
         Rates(download=1)

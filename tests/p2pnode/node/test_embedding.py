@@ -349,7 +349,7 @@ async def test_idle_node_rewrites_neither_contacts_nor_history(
 
 def test_explains_a_task_that_was_called(tmp_path: Path) -> None:
     task: Any = list_task(Shard())
-    with pytest.raises(ConfigError, match="not a Task; pass the function without calling it"):
+    with pytest.raises(ConfigError, match=r"not a Task\n.*without calling it"):
         BackgroundNode(Config(data_dir=tmp_path), task)
 
 

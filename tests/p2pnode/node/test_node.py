@@ -121,7 +121,7 @@ async def test_incompatible_nodes_refuse_each_other_and_keep_running(
 
         def refusals() -> list[str]:
             return [
-                r.getMessage() for r in caplog.records if r.getMessage().endswith("[link-refused]")
+                r.getMessage() for r in caplog.records if r.getMessage().count("[link-refused]")
             ]
 
         await until(

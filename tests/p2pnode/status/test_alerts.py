@@ -304,7 +304,8 @@ def test_one_alert_of_a_real_node_appears_in_all_five_places(
         alert = swarm.status().alerts[0]
         assert (alert.code, alert.subject) == (AlertCode.STORAGE_FAILING, "history")
         assert str(alert) in "".join(stderr)
-        assert str(alert) in command("status", "--data-dir", directory).stdout
+        shown = command("status", "--data-dir", directory).stdout
+        assert all(line in shown for line in str(alert).splitlines())
         assert len(log_lines()) == 1
 
         doctor = command("doctor", "--data-dir", directory, "--json")

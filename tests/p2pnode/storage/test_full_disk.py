@@ -148,6 +148,6 @@ def test_read_only_disk_raises_one_line_error(small: Path) -> None:
     with pytest.raises(ConfigError) as caught:
         Store(directory)
     assert caught.value.code is ErrorCode.UNUSABLE_DATA_DIR
-    assert "\n" not in str(caught.value)
+    assert "\n" not in caught.value.headline
     subprocess.run(["mount", "-o", "remount,rw", str(small)], check=True)
     assert told.faults(directory) == []

@@ -96,7 +96,7 @@ def test_rejects_a_local_file_with_other_content(
         read_idx(LABELS, 1)
     assert re.search(detail, str(error.value))
     assert str(path) in str(error.value)
-    assert "\n" not in str(error.value)
+    assert "\n" not in error.value.headline
 
 
 @pytest.mark.realtime
@@ -108,7 +108,7 @@ def test_corrupt_download_is_not_cached(mirror: Path, tmp_path: Path, served: by
         (mirror / Path(LABELS).name).write_bytes(served)
     with raises(ErrorCode.DOWNLOAD_FAILED, LABELS) as error:
         read_idx(LABELS, 1)
-    assert "\n" not in str(error.value)
+    assert "\n" not in error.value.headline
     assert [path.name for path in (tmp_path / "cache" / "p2pnode" / "mnist").iterdir()] == [".lock"]
 
 

@@ -285,8 +285,8 @@ def test_rejects_lambdas_and_nested_functions() -> None:
 def test_rejects_an_unknown_task_name(spec: str, detail: str) -> None:
     with raises(ErrorCode.TASK_NOT_FOUND, "task") as error:
         load_task(spec)
-    assert re.search(detail, str(error.value))
-    assert "\n" not in str(error.value)
+    assert re.search(detail, str(error.value), re.DOTALL)
+    assert "\n" not in error.value.headline
 
 
 @pytest.mark.parametrize(
@@ -320,8 +320,8 @@ def test_reports_the_line_where_a_task_file_fails(tmp_path: Path, text: str, det
     file.write_text(text)
     with raises(ErrorCode.TASK_FAILED, "task") as error:
         make(f"{file}:make_task", Shard(), 0)
-    assert re.search(detail, str(error.value))
-    assert "\n" not in str(error.value)
+    assert re.search(detail, str(error.value), re.DOTALL)
+    assert "\n" not in error.value.headline
 
 
 @pytest.mark.parametrize(
@@ -337,7 +337,7 @@ def test_rejects_a_function_with_a_wrong_signature_or_result(
         make(f"{file}:make_task", Shard(), 0)
     assert detail in str(caught.value)
     assert f"{file}:make_task" in str(caught.value)
-    assert "\n" not in str(caught.value)
+    assert "\n" not in caught.value.headline
 
 
 def test_task_script_does_not_see_our_arguments(
@@ -380,7 +380,7 @@ def test_rejects_a_field_that_does_not_fit_the_data(field: str, value: Any, deta
     with raises(ErrorCode.TASK_DATA_MISMATCH, "train_data") as error:
         make(lambda shard: a_task(**{field: value}), Shard(), 0)
     error.match(detail)
-    assert "\n" not in str(error.value)
+    assert "\n" not in error.value.headline
 
 
 def test_reports_an_invalid_config_as_a_task_failure() -> None:

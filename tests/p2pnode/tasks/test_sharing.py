@@ -59,7 +59,7 @@ def test_share_selects_parameters_by_name_or_predicate(share: object) -> None:
 def test_rejects_an_invalid_share(share: object, detail: str) -> None:
     with raises(ErrorCode.INVALID_TASK, "share") as caught:
         shared_schema(task(network(), share))
-    assert re.search(detail, str(caught.value))
+    assert re.search(detail, str(caught.value), re.DOTALL)
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ def test_rejects_data_that_does_not_fit_the_model_with_the_original_error(data: 
     with raises(ErrorCode.TASK_DATA_MISMATCH, "train_data") as error:
         make(lambda shard: a_task(train_data=data), Shard(), 0)
     assert type(error.value.__cause__).__name__ in str(error.value)
-    assert "\n" not in str(error.value)
+    assert "\n" not in error.value.headline
 
 
 def test_accuracy_skips_ignored_labels() -> None:
@@ -94,12 +94,12 @@ def optimizers_and_schedulers(parameters: Any) -> Any:
 @pytest.mark.parametrize(
     ("field", "value", "detail"),
     [
-        ("train_data", (X.numpy(), Y), "ndarray .* torch.as_tensor"),
+        ("train_data", (X.numpy(), Y), "ndarray.*torch.as_tensor"),
         ("train_data", (list(X), list(Y)), "torch.stack"),
         ("train_data", [X, Y], r"a tuple \(inputs, targets\)"),
-        ("train_data", (X.to_sparse(), Y), "sparse, .* dense tensors"),
-        ("train_data", DataLoader(TensorDataset(X, Y)), "a DataLoader; .* its dataset"),
-        ("train_data", Lines(), r"an IterableDataset, .* list\(dataset\)"),
+        ("train_data", (X.to_sparse(), Y), "sparse,.*dense tensors"),
+        ("train_data", DataLoader(TensorDataset(X, Y)), "a DataLoader.*its dataset"),
+        ("train_data", Lines(), r"an IterableDataset,.*list\(dataset\)"),
         ("train_data", {"x": X, "y": Y}, "is dict, neither"),
         ("train_data", (X[:0], Y[:0]), "empty"),
         ("train_data", (X[:3], Y[:2]), "3 inputs.*2 targets"),
@@ -131,8 +131,8 @@ def optimizers_and_schedulers(parameters: Any) -> Any:
 def test_rejects_an_invalid_field(field: str, value: Any, detail: str) -> None:
     with raises(ErrorCode.INVALID_TASK, field) as error:
         make(lambda shard: a_task(**{field: value}), Shard(), 0)
-    error.match(detail)
-    assert "\n" not in str(error.value)
+    error.match(f"(?s){detail}")
+    assert "\n" not in error.value.headline
 
 
 def test_rejects_optimizer_and_scheduler_instances() -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 
@@ -287,19 +287,20 @@ class PeerLink:
         bulk = FrameReader(self._bulk_stream, self._shaper)
         with self._scope:
             async with trio.open_nursery() as nursery:
-                start = partial(nursery.start_soon, self._guard)
-                start(
-                    self._read, control, limits.control_frame_bytes_max, limits.control_read_s_max
-                )
-                start(self._write, control.stream, self.control, preamble)
-                start(self._read, bulk, limits.bulk_frame_bytes_max, self._shaper.read_s)
-                start(self._write, bulk.stream, self.bulk)
+                control_limits = (limits.control_frame_bytes_max, limits.control_read_s_max)
+                for work in (
+                    partial(self._read, control, *control_limits),
+                    partial(self._write, control.stream, self.control, preamble),
+                    partial(self._read, bulk, limits.bulk_frame_bytes_max, self._shaper.read_s),
+                    partial(self._write, bulk.stream, self.bulk),
+                ):
+                    nursery.start_soon(self._guard, work)
         return self._reason or LinkFailure.HUNG_UP
 
-    async def _guard(self, work: Callable[..., object], *args: object) -> None:
+    async def _guard(self, work: Callable[[], Awaitable[object]]) -> None:
         """Run a stream's reader or writer, and close the link if it fails."""
         try:
-            await work(*args)  # type: ignore[misc]
+            await work()
         except FrameTooLong as error:
             self.abort(str(error))
         except trio.TooSlowError:

@@ -254,7 +254,7 @@ def test_damaged_or_foreign_checkpoint_is_refused(tmp_path: Path) -> None:
         path.write_bytes(damaged)
         with raises(ErrorCode.DAMAGED_FILE, str(path)) as caught:
             learner(tmp_path / "again", "tests.support.tasks:adam", path)
-        assert "\n" not in str(caught.value)
+        assert "\n" not in caught.value.headline
     path.write_bytes(good)
     with raises(ErrorCode.CHECKPOINT_MISMATCH, str(path)):
         learner(tmp_path / "again", "digits", path)

@@ -99,7 +99,7 @@ def test_newcomer_takes_the_buffers_and_keeps_them_after_a_restart(tmp_path: Pat
     assert newcomer.ready().mode == "sparse"
     assert taken_over(newcomer) == {"projection", "order"}
     [warning] = newcomer.warnings
-    assert "'order', 'projection';" in warning
+    assert "'order', 'projection'\n" in warning
 
     newcomer.checkpoint(saved, {})
     resumed = start(tmp_path / "b", 1, resume=saved)
@@ -143,7 +143,7 @@ def test_large_buffers_are_only_compared(tmp_path: Path, monkeypatch: pytest.Mon
     fetch(tmp_path / "a", tmp_path / "b")
     newcomer = start(tmp_path / "b", 1)
     assert taken_over(newcomer) == {"order"}
-    assert ": 'projection';" in newcomer.warnings[1]
+    assert ": 'projection'\n" in newcomer.warnings[1]
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ def test_unusable_buffer_is_named_and_not_loaded(value: Tensor, tmp_path: Path) 
     )
     newcomer = start(tmp_path, 1)
     assert taken_over(newcomer) == {"order"}
-    assert ": 'projection';" in newcomer.warnings[1]
+    assert ": 'projection'\n" in newcomer.warnings[1]
 
 
 @pytest.mark.parametrize(

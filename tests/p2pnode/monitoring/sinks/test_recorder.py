@@ -97,7 +97,7 @@ async def test_invalid_sink_setting_fails_the_start(
     with raises(code, "metrics") as error:
         await make("alice", metrics=[setting]).start()
     assert value in str(error.value)
-    assert "\n" not in str(error.value)
+    assert "\n" not in error.value.headline
 
 
 class Moody:

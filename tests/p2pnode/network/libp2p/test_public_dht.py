@@ -15,7 +15,6 @@ import dns.rrset
 import pytest
 import trio
 
-from p2pnode._bundled.libp2p.crypto import rsa
 from p2pnode._bundled.libp2p.kad_dht.pb.kademlia_pb2 import Message
 from p2pnode._bundled.libp2p.peer.id import ID
 from p2pnode._bundled.libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload
@@ -168,7 +167,10 @@ def test_dnsaddr_resolves_to_tcp_addresses_of_the_named_peer() -> None:
     assert everyone == {first, f"{LOCATION}/p2p/{SECOND}"}
 
 
+@pytest.mark.third_party
 def test_stock_rsa_server_must_prove_the_dialed_peer_id() -> None:
+    reason = "pip install --no-deps -r constraints.txt"
+    rsa = pytest.importorskip("libp2p.crypto.rsa", reason=reason)
     keys = rsa.create_new_key_pair(1024)
     server = ID.from_pubkey(keys.public_key)
     payload = NoiseHandshakePayload(

@@ -201,7 +201,7 @@ async def test_invalid_task_raises_a_one_line_error(tmp_path: Path) -> None:
         ConfigError, match=r"user_task.py, line 2: NameError: name 'undefined_name'"
     ) as error:
         await trainer.start()
-    assert "\n" not in str(error.value)
+    assert "\n" not in error.value.headline
     assert error.value.code is not ErrorCode.TRAINER_FAILED, "the code survives the socket"
     assert trainer.pid is None
 

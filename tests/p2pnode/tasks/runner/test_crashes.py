@@ -355,7 +355,7 @@ def test_start_with_full_disk_raises_disk_error(tmp_path: Path) -> None:
         raises(ErrorCode.DISK_FAILURE, str(tmp_path / "blobs")) as caught,
     ):
         learner(tmp_path, "tests.support.tasks:make_task")
-    assert "\n" not in str(caught.value)
+    assert "\n" not in caught.value.headline
 
 
 @contextmanager

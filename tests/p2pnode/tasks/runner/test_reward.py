@@ -67,18 +67,18 @@ def test_check_takes_a_reward() -> None:
             {"optimizer": torch.optim.Adam},
             "pass either a reward, or a loss",
         ),
-        ({"reward": None}, "loss is NoneType; .* a reward"),
+        ({"reward": None}, "loss is NoneType.* a reward"),
         (
             {"reward": lambda *_: 1 / 0},
-            r"reward failed in .*test_reward.py, line \d+: ZeroDivisionError.*; return one finite",
+            r"reward failed in .*test_reward.py, line \d+: ZeroDivisionError.*return one finite",
         ),
-        ({"reward": lambda *_: None}, "reward failed .*NoneType.*; return one finite number"),
-        ({"reward": lambda outputs, _: outputs}, "reward failed .*; return one finite number"),
-        ({"reward": lambda *_: math.nan}, "reward is nan; return one finite number"),
+        ({"reward": lambda *_: None}, "reward failed .*NoneType.*return one finite number"),
+        ({"reward": lambda outputs, _: outputs}, "reward failed .*return one finite number"),
+        ({"reward": lambda *_: math.nan}, "reward is nan.*return one finite number"),
     ],
 )
 def test_invalid_reward_is_refused(fields: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(ConfigError, match=f"^task '[^']*': {sentence}"):
+    with pytest.raises(ConfigError, match=f"(?s)^task '[^']*': {sentence}"):
         changed(**fields)
 
 

@@ -403,7 +403,7 @@ def test_invalid_setting_raises_a_one_line_error(
 ) -> None:
     with pytest.raises(ConfigError, match=value) as error:
         make_session(tmp_path, **settings)
-    assert "\n" not in str(error.value)
+    assert "\n" not in error.value.headline
 
 
 class Followed(nn.Module):

@@ -91,7 +91,7 @@ def test_incompatible_nodes_have_different_digests(tmp_path: Path) -> None:
 def test_task_without_a_config_is_refused(tmp_path: Path) -> None:
     with raises(ErrorCode.UNSUITABLE_MODE, "scalars") as caught:
         learner(tmp_path, "tests.support.ledger_nodes:without_scalars")
-    assert "\n" not in str(caught.value)
+    assert "\n" not in caught.value.headline
     session = learner(tmp_path, "tests.support.ledger_nodes:without_scalars", mode="models")
     assert not session.learner.has_ledger
 

@@ -377,7 +377,7 @@ def test_unsupported_task_is_refused_by_name(
 ) -> None:
     with raises(ErrorCode.PRIVACY_UNSUPPORTED, subject) as caught:
         steps_of(task())
-    caught.match(named)
+    caught.match(f"(?s){named}")
 
 
 @pytest.mark.long

@@ -161,11 +161,11 @@ class Force(Odd):
         ),
         (
             {"metric": lambda outputs, targets: targets},
-            r"metric returns a tensor of shape \(100,\); return one number",
+            r"metric returns a tensor of shape \(100,\)\n.*return one number",
         ),
         (
             {"metric": lambda outputs, targets: {"f1": 0.5}},
-            "metric returns dict; return one number",
+            "metric returns dict\n.*return one number",
         ),
         ({"model": Force()}, "torch.enable_grad"),
         (
