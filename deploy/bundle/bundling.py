@@ -97,7 +97,9 @@ setup_logging()
 PATCHES = {
     # Keep libp2p's records out of p2pnode's log.
     "getLogger(__name__)": f'getLogger(__name__.removeprefix("{BUNDLE_PACKAGE}."))',
-    "_descriptor_pool.Default()": f'__import__("{BUNDLE_PACKAGE}", fromlist=["POOL"]).POOL',
+    "_descriptor_pool.Default()": (
+        f'__import__("{BUNDLE_PACKAGE}", fromlist=["descriptor_pool"]).descriptor_pool()'
+    ),
     # The operating system resolves host names, so this resolver is never used.
     "self.dns_resolver = DNSResolver()": "",
     "from .dns import DNSADDR_TXT_PREFIX, DNSResolver": "DNSResolver = object",

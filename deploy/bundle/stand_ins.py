@@ -9,15 +9,19 @@ package are never affected.
 from __future__ import annotations
 
 import sys
+from functools import cache
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from google.protobuf.descriptor_pool import DescriptorPool
 
-# Another libp2p in this process would register the same message names in the default pool.
-POOL = DescriptorPool()
+@cache
+def descriptor_pool() -> Any:
+    """Return the bundle's own pool, because another libp2p would register the same names."""
+    from google.protobuf.descriptor_pool import DescriptorPool  # `--help` needs no protobuf.
+
+    return DescriptorPool()
 
 
 class _Stub(type):
