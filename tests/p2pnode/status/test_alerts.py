@@ -310,10 +310,11 @@ def test_one_alert_of_a_real_node_appears_in_all_five_places(
 
         doctor = command("doctor", "--data-dir", directory, "--json")
         assert doctor.returncode == 1
-        assert to_json(alert) in json.loads(doctor.stdout)["alerts"]
+        as_json = json.loads(json.dumps(to_json(alert)))
+        assert as_json in json.loads(doctor.stdout)["alerts"]
 
         nodes = LocalNodes([directory])
         asyncio.run(nodes.refresh())
         [frame] = json.loads(nodes.buffer.read_since(0)[1])["frames"]
-        assert frame["alerts"][0].items() >= to_json(alert).items()
+        assert frame["alerts"][0].items() >= as_json.items()
     assert times_on_stderr() == 1
