@@ -243,9 +243,9 @@ def reported(monkeypatch: pytest.MonkeyPatch) -> list[ReportKind]:
     """The kinds of reports that the nodes have logged."""
     kinds: list[ReportKind] = []
 
-    def record(report: Report, address: str) -> None:
+    def record(report: Report, address: str, *more: Any) -> None:
         kinds.append(report.kind)
-        log_report(report, address)
+        log_report(report, address, *more)
 
     monkeypatch.setattr("p2pnode.node.driver.log_report", record)
     return kinds
