@@ -105,10 +105,10 @@ async def test_members_find_each_other_and_no_other_swarm(
 
 
 @pytest.mark.realtime
-async def test_announcement_interoperates_with_py_libp2p(
-    namespace: None,
-) -> None:
+@pytest.mark.third_party
+async def test_announcement_interoperates_with_py_libp2p(namespace: None) -> None:
     """The other side uses py-libp2p's listener and broadcaster."""
+    pytest.importorskip("libp2p", reason="pip install --no-deps -r constraints.txt")
     from libp2p.discovery.events.peerDiscovery import peerDiscovery
     from libp2p.discovery.mdns.broadcaster import PeerBroadcaster
     from libp2p.discovery.mdns.listener import PeerListener
