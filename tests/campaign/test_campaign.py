@@ -41,6 +41,15 @@ def test_unlike_members_keep_their_model(seed: int) -> None:
     assert members.Trial(members_plan.draw(seed)).run().failures == {}
 
 
+@pytest.mark.xfail(
+    strict=True,
+    reason="the newcomer misses the first 47 s, but the run is extended only by the 8 s of the "
+    "interruption. It ends while the model still improves, after 336 of that member's 594 steps",
+)
+def test_a_late_newcomer_of_a_short_open_ended_run_costs_nothing() -> None:
+    assert members.Trial(members_plan.draw(8024)).run().failures == {}
+
+
 @pytest.mark.parametrize(
     ("seed", "module", "name", "value", "check"),
     [

@@ -8,10 +8,12 @@ from contextlib import AsyncExitStack
 import pytest
 
 from p2pnode import Node
+from p2pnode.errors import ErrorCode
 from p2pnode.node import plateau
 from p2pnode.node.jobs import plateau_watch
 from p2pnode.protocols.api.events import Activity
 from p2pnode.status.node import TrainerState
+from tests.support.errors import raises
 from tests.support.nodes_with_ledger import make as make
 from tests.support.waiting import until
 
@@ -50,3 +52,12 @@ async def test_daemons_train_and_rest_together(
         await until(lambda: are_resting(ann, bob))
         assert ann.status().errors == bob.status().errors == 0
         await until(lambda: bob.status().checkpoint.steps == bob.status().steps)
+
+
+async def test_a_paused_node_cannot_accept_a_change(make: Callable[..., Node]) -> None:
+    async with make("ann", mode="sparse") as node:
+        node.pause(True)
+        with raises(ErrorCode.INVALID_REQUEST):
+            node.accept_change()
+        node.pause(False)
+        assert not node.accept_change()

@@ -11,9 +11,11 @@ import pytest
 
 from p2pnode import Node
 from p2pnode.config.hours import Hours
+from p2pnode.errors import ErrorCode
 from p2pnode.node.traffic import active_hours
 from p2pnode.node.traffic.active_hours import ActiveHours
 from p2pnode.status.node import ActiveHoursStatus
+from tests.support.errors import raises
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
 from tests.support.waiting import until
@@ -98,3 +100,14 @@ async def test_node_is_suspended_outside_active_hours(
         await a.stop()
         last = a.status()
         assert (last.storage_failures, last.errors, b.status().faults) == ({}, 0, {})
+
+
+@pytest.mark.realtime
+async def test_a_suspended_creator_cannot_finish(make: Callable[..., Node]) -> None:
+    async with make("a", active="08:00-18:00", open=False) as node:
+        assert node._parts is not None
+        hours = node._parts.active_hours
+        hours._clock = Clock(23)
+        hours.check(Hours.parse("08:00-18:00"))
+        with raises(ErrorCode.NOT_CONNECTED):
+            node.finish(force=True)
