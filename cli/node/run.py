@@ -31,7 +31,7 @@ from p2pnode.config.config import DEFAULT_SWARM, Config, command
 from p2pnode.config.invitation import decode
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import render_config_file
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.node.persistence.last_start import save_start_settings, warn_of_dropped_settings
 from p2pnode.node.reporting.log_handler import StderrHandler, log_to_stderr
 from p2pnode.signals import PARENT_SIGNAL, STOP_SIGNALS, ignore
@@ -177,11 +177,8 @@ def _try_to_announce(node: Node, screen: Screen) -> None:
     try:
         _announce(node, screen)
     except OSError as error:
-        log.warning(
-            "cannot print the join command (%s); run %s instead",
-            error,
-            command("invite", node.config.data_dir),
-        )
+        hint = f"run {command('invite', node.config.data_dir)} instead"
+        log.warning("%s", with_hints(f"cannot print the join command ({error})", hint))
         # Otherwise Python retries the write when it exits.
         os.dup2(os.open(os.devnull, os.O_WRONLY), screen.stdout.fileno())
 

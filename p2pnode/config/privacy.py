@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 
-from p2pnode.errors import ConfigError, ErrorCode, invalid_value
+from p2pnode.errors import ConfigError, ErrorCode, invalid_value, with_hints
 
 EPSILON_MAX = 1000.0  # Guarantees nothing. An Opacus loop without a limit gets this value.
 RANGES = {
@@ -108,9 +108,14 @@ def coarse(samples: int) -> int:
 def few_samples_warning(samples: int, *, is_private: bool) -> str:
     """Return the warning for a node with fewer samples than `samples_min`."""
     noun = "sample" if samples == 1 else "samples"
-    risk = (
-        "its updates are mostly noise; add data"
-        if is_private
-        else "members can rebuild them from its updates; add data, set private (not for `train`)"
+    line = f"this node has only {samples} {noun}"
+    if is_private:
+        return with_hints(
+            f"{line}, so its updates are mostly noise", "add data", "lower samples_min"
+        )
+    return with_hints(
+        f"{line}, so members can rebuild them from its updates",
+        "add data",
+        "set private (not for `train`)",
+        "to accept that, lower samples_min",
     )
-    return f"this node has only {samples} {noun}, so {risk}, or lower samples_min"

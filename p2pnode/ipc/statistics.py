@@ -161,7 +161,9 @@ def _check_size(statistics: Statistics) -> None:
         raise invalid_value(
             "values",
             f"expected at most {NAMES_MAX:,} names and {STATISTICS_BYTES_MAX:,} bytes, got "
-            f"{len(statistics.arrays):,} and {len(data):,}; publish fewer values, or use float32",
+            f"{len(statistics.arrays):,} and {len(data):,}",
+            "publish fewer values",
+            "use float32",
         ) from None
 
 

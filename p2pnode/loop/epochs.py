@@ -27,10 +27,11 @@ LOCAL_STATE_DICT = with_hints(
     "to validate and save the shared model, train with `for batch in swarm.epoch(loader):` and "
     "do so after that loop",
 )
-COPIES_WERE_LOCAL = (
+COPIES_WERE_LOCAL = with_hints(
     "any copies of the model that the script has made during training, such as checkpoints, have "
-    "local weights; a complete swarm.epoch() ends with the shared model, and `p2pnode export` "
-    "writes the final one"
+    "local weights",
+    "save the model after a complete swarm.epoch(), which ends with the shared model",
+    "to write the final model, run `p2pnode export`",
 )
 
 T = TypeVar("T")

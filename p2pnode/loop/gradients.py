@@ -93,7 +93,7 @@ def check_members(members: int, settings: Config) -> None:
         raise refuse(
             f"supports {settings.bounds.peers_max + 1} members with the limits "
             f"'{settings.limits}', but this run would have {members}",
-            "use fewer members; those that only evaluate count too",
+            "use fewer members, counting those that only evaluate",
         )
 
 
@@ -247,7 +247,8 @@ class GradientHook(StepHook):
         if self._unseen_steps >= UNSEEN_STEPS_MAX:
             raise refuse(
                 "can't see the steps that train this model",
-                "use a torch.optim.Optimizer on the model's own parameters; don't compile its step",
+                "use a torch.optim.Optimizer on the model's own parameters",
+                "don't compile the optimizer's step",
             )
         self._exchange(b"")
 
@@ -300,7 +301,5 @@ class _Timing:
                 f"sharing gradients makes a step take {step_s:.2g} s instead of {compute_s:.2g} s, "
                 f"so the run ends in about {format_duration(steps * step_s)}"
             )
-            less = (
-                f"each step sends {self._size / 1e6:.2g} MB to each member; train fewer parameters"
-            )
+            less = f"train fewer parameters: a step sends {self._size / 1e6:.2g} MB to each member"
             notify(line, less, "or accumulate more batches in each step", WITHOUT_HINT)

@@ -18,6 +18,7 @@ from p2pnode.config.invitation import date, decode, is_invitation, read_join
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.notices import notify, printable, show_secret
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.status.network import Reach
 from p2pnode.status.node import NodeStatus
 from p2pnode.storage.directory import LOOPS, SWARM_KEY_FILE, peer_id, prepare_directory
 
@@ -117,14 +118,15 @@ def show_invitation(answer: Mapping[str, Any]) -> None:
 
 
 def warn_of_reach(document: Mapping[str, Any]) -> None:
-    """Show the warning in an `invitation_document`, if there is one."""
+    """Show where an `invitation_document` works, unless it does so anywhere."""
     if document["warning"]:
-        _warn_once(document["warning"])
+        is_ordinary = document["reach"] in (Reach.LOCAL, Reach.VPN)
+        _notify_once(document["warning"] if is_ordinary else f"warning: {document['warning']}")
 
 
 @lru_cache(maxsize=1)  # A script may invite right after `join` has printed an invitation.
-def _warn_once(warning: str) -> None:
-    notify(f"warning: {warning}")
+def _notify_once(message: str) -> None:
+    notify(message)
 
 
 def resolve_data_dir(data_dir: str | Path | None, swarm: str) -> Path:

@@ -293,7 +293,7 @@ class Lifecycle:
         arguments = self.member.arguments
         if self.member.started.run is None or arguments.is_quiet:
             return
-        if arguments.trains and not self._loop.steps:
+        if arguments.trains and not (self._loop.steps or self._has_failed):
             notify("swarm.step() was never called")
         has_partners = self.outcome.reason in (OutcomeReason.SHARED, OutcomeReason.LOADED)
         if has_partners and self._epochs.may_have_local_copies:

@@ -243,7 +243,8 @@ class Member:
     def check_not_evaluating(self, method: str) -> None:
         if self.loop.is_evaluating:
             raise ConfigError(
-                f"evaluate must not call {method}(); it should only return a loss",
+                f"evaluate must not call {method}()",
+                "let it only return a loss",
                 code=ErrorCode.INVALID_VALUE,
                 subject="evaluate",
             )

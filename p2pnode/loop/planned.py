@@ -300,7 +300,7 @@ class _LinkWatch:
             raise ConfigError(
                 "share_gradients=True needs a link between all members, but this one has none "
                 f"to {printable(list_names(names))}",
-                "open a port at one of the sites, or use a relay; `p2pnode doctor` checks that",
+                "open a port at one of the sites, or use a relay (`p2pnode doctor` checks that)",
                 "a run can have ten members, including those that only evaluate",
                 "or leave out share_gradients at all sites",
                 code=ErrorCode.NOT_CONNECTED,

@@ -330,8 +330,8 @@ def _parse(metadata: Metadata) -> SharedStatistics:
         case _:
             problem = "are invalid"
     raise ConfigError(
-        f"the run's shared statistics {problem}; the swarm's creator must start a new run, "
-        "and pass the metadata from shared_statistics() to join()",
+        f"the run's shared statistics {problem}",
+        "have the creator start a new run, with the metadata from shared_statistics() in join()",
         code=ErrorCode.METADATA_MISMATCH,
         subject=STATISTICS_KEY,
     )

@@ -73,9 +73,9 @@ def _explain_no_answer(directory: Path) -> str:
     if holder is not None and holder.is_remote:
         return with_hints(f"the node in {directory} runs as {holder}", "run this command there")
     if holder is not None:
-        return (
-            f"{holder} has locked {directory}, but does not answer; it may be starting or "
-            "stopping, so try again in a moment"
+        return with_hints(
+            f"{holder} has locked {directory}, but does not answer",
+            "it may be starting or stopping, so try again in a moment",
         )
     if holder := unreleased_elsewhere(directory):
         return with_hints(

@@ -14,12 +14,13 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Coroutine
+from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import Any
 
-from p2pnode.network.access.joining import is_stranger, refusal_hint
+from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.network.access.joining import explain_refusal, is_stranger
 from p2pnode.network.access.policy import Access
 from p2pnode.network.transport import Transport
 from p2pnode.node.components import Components, MemberComponents
@@ -27,6 +28,7 @@ from p2pnode.node.jobs.job_runner import CoreJob
 from p2pnode.node.join_attempts import JoinAttempts
 from p2pnode.node.report_log import log_report
 from p2pnode.node.suspension import until_woken
+from p2pnode.notices import printable
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import DialFailed, Event, Frame, Join, PeerDown, PeerUp, Tick
@@ -34,7 +36,7 @@ from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.wire.identity import PeerId, author_of, display_name, peer_text
 from p2pnode.protocols.wire.members import Admission, Ban
 from p2pnode.protocols.wire.quoting import quote
-from p2pnode.status.link_failures import LinkFailure
+from p2pnode.status.link_failures import ADDRESS_HINTS, LinkFailure, describe_refusal
 from p2pnode.status.node import RefusalKind
 from p2pnode.status.progress import members_of
 
@@ -46,12 +48,10 @@ EARLY_EVENTS_MAX = 1024
 ERROR_PAUSE_S = 1.0
 # How long a report of a duplicate identity remains valid.
 IN_USE_S = 600.0
-COPIED_DIRECTORY = (
-    "its data directory was copied: stop one of the two, and start it with a new data directory"
-)
 CONTRIBUTORS_MAX = 256  # In the status, where each takes 100 bytes.
 REFUSALS_MAX = 64
 MODEL_DIFFERENCES_MAX = 8  # A node that differs from all members needs only a few alerts.
+FINAL_REFUSALS = (RefusalKind.HANDSHAKE, RefusalKind.BANNED)  # Waiting does not help.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,7 +59,9 @@ class RefusedLink:
     """Why a link to a peer last failed, and the monotonic time at which it did."""
 
     kind: RefusalKind
+    name: str  # Quoted.
     reason: str
+    hints: tuple[str, ...]
     at: float
 
 
@@ -139,12 +141,20 @@ class CoreDriver:
         elapsed_s = now - self._identity_in_use_at
         return None if elapsed_s > IN_USE_S else round(elapsed_s, 3)
 
+    def refusal_error(self, kinds: Collection[RefusalKind] = FINAL_REFUSALS) -> ConfigError | None:
+        """Return the error for a start that a peer has refused in one of these ways, if any."""
+        for refusal in self.refusals.values():
+            if refusal.kind in kinds:
+                line = describe_refusal(refusal.name, printable(refusal.reason))
+                return ConfigError(line, *refusal.hints, code=ErrorCode.JOIN_REFUSED)
+        return None
+
     def _track_report(self, report: fx.Report) -> None:
         match report:
-            case fx.Report(ReportKind.REFUSED, bytes() as peer, text):
-                self._record_refusal(peer, RefusalKind.HANDSHAKE, text)
-            case fx.Report(ReportKind.BANNED, bytes() as peer, text):
-                self._record_refusal(peer, RefusalKind.BANNED, text)
+            case fx.Report(ReportKind.REFUSED | ReportKind.BANNED, bytes() as peer, text):
+                is_ban = report.kind is ReportKind.BANNED
+                kind = RefusalKind.BANNED if is_ban else RefusalKind.HANDSHAKE
+                self._record_refusal(peer, kind, text, *report.hints, name=report.peer_name)
             case fx.Report(ReportKind.JOINED, bytes() as peer):
                 self.has_had_peer.set()
                 self.refusals = {  # The peer may be a replaced member under its new identity.
@@ -173,15 +183,20 @@ class CoreDriver:
             if author in self.contributors or len(self.contributors) < CONTRIBUTORS_MAX:
                 self.contributors[author] = self.contributors.get(author, 0) + 1
 
-    def _record_refusal(self, peer: PeerId, kind: RefusalKind, reason: str) -> None:
-        previous = self.refusals.pop(peer, None)
-        if previous is not None and previous.kind is RefusalKind.BANNED:
-            # Later refusals of a banned node are less specific.
-            kind = previous.kind
-            reason = previous.reason
-        if previous is not None and reason != previous.reason:  # The alert logs only the first.
-            log.warning("a link to %s failed: %s", self.name_of(peer), reason)
-        self.refusals[peer] = RefusedLink(kind=kind, reason=reason, at=time.monotonic())
+    def _record_refusal(
+        self, peer: PeerId, kind: RefusalKind, reason: str, *hints: str, name: str = ""
+    ) -> None:
+        if name:
+            name = quote(name)
+        else:  # A peer does not state its name in every attempt.
+            name = self.refusals[peer].name if peer in self.refusals else self.name_of(peer)
+        refusal = RefusedLink(kind=kind, name=name, reason=reason, hints=hints, at=time.monotonic())
+        previous = self.refusals.pop(peer, refusal)
+        if previous.kind is RefusalKind.BANNED:  # Later refusals are less specific.
+            refusal = replace(previous, at=refusal.at)
+        if refusal.reason != previous.reason:  # The alert logs only the first.
+            log.warning("%s", with_hints(describe_refusal(name, reason), *hints))
+        self.refusals[peer] = refusal
         if len(self.refusals) > REFUSALS_MAX:
             del self.refusals[next(iter(self.refusals))]
 
@@ -229,14 +244,10 @@ class CoreDriver:
                 parts.uploads.forget(peer)
             case DialFailed(bytes() as peer, _, LinkFailure.NOT_ADMITTED as reason):
                 if not is_stranger(parts.access, peer):  # A guest refuses all until it is admitted.
-                    hint = refusal_hint(parts.access)
-                    self._record_refusal(peer, RefusalKind.NOT_ADMITTED, f"{reason}: {hint}")
-            case DialFailed(
-                bytes() as peer,
-                _,
-                (LinkFailure.UNRESOLVED_NAME | LinkFailure.OWN_ADDRESS) as reason,
-            ):
-                self._record_refusal(peer, RefusalKind.BAD_ADDRESS, reason)
+                    cause, hint = explain_refusal(parts.access)
+                    self._record_refusal(peer, RefusalKind.NOT_ADMITTED, f"{reason}: {cause}", hint)
+            case DialFailed(bytes() as peer, _, reason) if reason in ADDRESS_HINTS:
+                self._record_refusal(peer, RefusalKind.BAD_ADDRESS, reason, *ADDRESS_HINTS[reason])
             case DialFailed(bytes() as peer, _, LinkFailure.OTHER_PEER as reason):
                 if peer in parts.access.roster.members and peer not in self._replaced:
                     self._replaced.add(peer)
@@ -383,11 +394,9 @@ class CoreDriver:
         elsewhere = own - from_invitation - set(parts.transport.addresses)
         if elsewhere and not self._warned_about_own_address:
             self._warned_about_own_address = True
-            log.warning(
-                "join address %s has this node's own peer id; if a node runs there, %s",
-                min(elsewhere),
-                COPIED_DIRECTORY,
-            )
+            problem = f"join address {min(elsewhere)} has this node's own peer id"
+            hint = "if its data directory is a copy, start one of the two with a new data directory"
+            log.warning("%s", with_hints(problem, hint))
         # The core keeps the last few addresses of each peer, but sources list the best first.
         by_peer = groupby(addresses, key=lambda address: address.rpartition("/p2p/")[2])
         ordered = (address for _, group in by_peer for address in reversed(list(group)))

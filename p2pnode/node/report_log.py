@@ -17,8 +17,8 @@ peers_log = logging.getLogger("p2pnode.peers")
 adoption_log = logging.getLogger("p2pnode.adoption")
 # A report that also raises an alert is logged at a lower level than the alert.
 LINES = {
-    ReportKind.BANNED: (DEBUG, "%(text)s"),
-    ReportKind.REFUSED: (DEBUG, "%(text)s"),
+    ReportKind.BANNED: (DEBUG, "%(peer)s: %(text)s"),
+    ReportKind.REFUSED: (DEBUG, "%(peer)s: %(text)s"),
     ReportKind.JOINED: (INFO, "connected to %(peer)s at %(address)s"),
     ReportKind.OTHER_CLASSES: (
         WARNING,

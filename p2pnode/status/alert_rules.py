@@ -14,13 +14,13 @@ from p2pnode.config.config import command
 from p2pnode.config.public_network import BLOCKED_HINT, HOLE_PUNCH_HINTS
 from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
 from p2pnode.config.units import format_size
-from p2pnode.errors import redact
+from p2pnode.errors import redact, split_hints
 from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.sparse.stride import PERSISTENT_DROPS
 from p2pnode.protocols.wire.quoting import list_names, quote
 from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.holdup import HoldupCause
-from p2pnode.status.link_failures import LinkFailure
+from p2pnode.status.link_failures import ADDRESS_HINTS, LinkFailure, describe_refusal
 from p2pnode.status.network import JoinStatus, NatMapping, NatStatus, ReachabilityState, UpnpState
 from p2pnode.status.node import (
     DataCapState,
@@ -83,10 +83,10 @@ def derive_alerts(status: NodeStatus) -> tuple[Alert, ...]:
 def _alert(
     code: AlertCode, severity: Severity, message: str, *hints: str, subject: str | None = None
 ) -> Alert:
-    # Messages quote errors and peers, so they could contain an invitation.
-    return Alert(
-        code=code, severity=severity, message=redact(message), hints=hints, subject=subject
-    )
+    # A message may quote an error or a peer, and so contain an invitation, or end with hints.
+    line, inner_hints = split_hints(redact(message))
+    hints = (*inner_hints, *hints)
+    return Alert(code=code, severity=severity, message=line, hints=hints, subject=subject)
 
 
 def _training_alerts(status: NodeStatus) -> Iterator[Alert]:
@@ -467,8 +467,9 @@ def _not_admitted_alert(status: NodeStatus, joining: JoinStatus) -> Alert:
         if refusal.kind in (RefusalKind.NOT_ADMITTED, RefusalKind.HANDSHAKE, RefusalKind.BANNED)
     ]
     if refusals:  # A member was reached, so the network is not the problem.
-        problems.append(f"{_name_of(refusals[0].peer_id, status)} has refused it")
-        hints: tuple[str, ...] = (refusals[0].reason,)
+        refusal = refusals[0]
+        problems.append(describe_refusal(refusal.name or refusal.peer_id, refusal.reason))
+        hints = refusal.hints
     else:
         if joining.failed:
             problems.append(f"dialing {list_endpoints(joining.failed)} failed ({joining.error})")
@@ -479,6 +480,7 @@ def _not_admitted_alert(status: NodeStatus, joining: JoinStatus) -> Alert:
         hints = guest_hints(joining.reach, uses_public_network=nat.public_network is not None)
         if nat.hole_punch_failed or joining.error == LinkFailure.HOLE_PUNCH_FAILED:
             hints = HOLE_PUNCH_HINTS
+        hints = ADDRESS_HINTS.get(joining.error or "", hints)
     message = "no member has admitted this node yet, so it trains alone"
     if problems:
         message += f": {', and '.join(problems)}"
@@ -502,23 +504,23 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
             "if the data directory was copied, start one of them with a new data directory",
         )
     for refusal in status.refusals:
-        name = _name_of(refusal.peer_id, status)
-        problem = f"a link to {name} failed: {refusal.reason}"
-        hint = "check that both nodes have the same swarm, model and version"
+        name = refusal.name or refusal.peer_id
+        problem = describe_refusal(name, refusal.reason)
+        hints = refusal.hints or ("check that both nodes have the same swarm, model and version",)
         if refusal.kind is RefusalKind.BANNED:
             problem = f"{name} reports that this node is banned from the swarm"
-            hint = "to return, ask for a new invitation, and join from a new data directory"
+            hints = ("to return, ask for a new invitation, and join from a new data directory",)
         if refusal.kind is RefusalKind.REPLACED:
             invite = command("invite", Path(status.data_dir))
-            hint = (
+            hints = (
                 f"if that member has lost its data directory, run {invite} here and start it with "
-                "that invitation, even if it created the swarm"
+                "that invitation, even if it created the swarm",
             )
         yield _alert(
             AlertCode.LINK_REFUSED,
             Severity.INFO if status.peers else Severity.WARNING,
             problem,
-            hint,
+            *hints,
             subject=refusal.peer_id,
         )
     is_split = any(visitor.is_split for visitor in status.visitors)  # That has its own alert.
@@ -529,8 +531,8 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
             yield _alert(
                 AlertCode.DISCOVERY_FAILING,
                 Severity.INFO,
-                f"discovery by {source.source} fails ({source.error})",
-                "it is retried, and the other sources still work",
+                f"discovery by {source.source} fails, and is retried: {source.error}",
+                "ignore this if the members find each other in another way",
                 subject=source.source,
             )
 

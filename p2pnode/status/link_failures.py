@@ -22,14 +22,8 @@ class LinkFailure(StrEnum):
 
     # The peer was not reached.
     TIMEOUT = "no answer in time"
-    UNRESOLVED_NAME = (
-        "the name in its address can't be resolved here; check DNS and /etc/hosts, or have it "
-        "announce an IP address"
-    )
-    OWN_ADDRESS = (
-        "its address is this node's own address too, as in containers; set `announce` on its "
-        "machine, and join again"
-    )
+    UNRESOLVED_NAME = "the name in its address can't be resolved here"
+    OWN_ADDRESS = "its address is this node's own address too, as in containers"
     NEEDS_PUBLIC_NETWORK = "this node doesn't use the public network unless `public_network` is set"
     NOT_ANNOUNCED = "the public network has no record of it; it may be offline or still starting"
     HOLE_PUNCH_FAILED = (
@@ -58,3 +52,14 @@ class LinkFailure(StrEnum):
     )
 
     INTERNAL_ERROR = "internal error"
+
+
+ADDRESS_HINTS: dict[str, tuple[str, ...]] = {
+    LinkFailure.UNRESOLVED_NAME: ("check DNS and /etc/hosts", "have it announce an IP address"),
+    LinkFailure.OWN_ADDRESS: ("set `announce` on its machine, and join again",),
+}
+
+
+def describe_refusal(name: str, reason: str) -> str:
+    """Return the line of an alert or an error about a peer with which no link is possible."""
+    return f"can't connect to {name}: {reason}"

@@ -182,6 +182,8 @@ class Refusal:
     kind: RefusalKind  # The cause, for programs.
     reason: str  # The cause, for people.
     seconds_ago: float  # Time since the attempt.
+    hints: tuple[str, ...] = ()  # The things that a user can do about it.
+    name: str = ""  # The peer's name, or the end of its id.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

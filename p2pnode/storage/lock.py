@@ -139,12 +139,11 @@ class Lock:
             os.close(self._fd)
             raise InUseError(directory, holder)
         if previous := unreleased_elsewhere(directory):
-            log.warning(
-                "%s has not released %s; if it was not killed but still runs, this file system's "
-                "locks don't reach other machines, and each node needs its own data directory",
-                previous,
-                directory,
+            hint = (
+                "if it still runs, give each node its own data directory: this file system's locks "
+                "don't reach other machines"
             )
+            log.warning("%s", with_hints(f"{previous} has not released {directory}", hint))
         # The record is only informative, so a full disk must not prevent the start.
         with suppress(OSError):
             os.ftruncate(self._fd, 0)
@@ -175,11 +174,8 @@ class Lock:
                 time.sleep(RETRY_S)
                 continue
             except OSError as error:  # Lustre and some network and FUSE file systems have no locks.
-                log.warning(
-                    "the file system of %s has no locks (%s); run one node only in this directory",
-                    directory,
-                    error.strerror,
-                )
+                problem = f"the file system of {directory} has no locks ({error.strerror})"
+                log.warning("%s", with_hints(problem, "run only one node in this directory"))
             return True
         return False
 

@@ -382,8 +382,8 @@ def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> 
     if not task.reward and not loss.requires_grad and trained_parameters(task.model):
         raise _invalid(
             "loss",
-            "the loss doesn't depend on the model's parameters; is there a no_grad() or detach() "
-            "in between?",
+            "the loss doesn't depend on the model's parameters",
+            "look for a no_grad() or detach() in between",
         )
 
 
@@ -458,7 +458,9 @@ def _try_optimizer(task: Task, first_order: bool) -> None:
     if not parameters:
         raise _invalid(
             "model",
-            "the model has no parameters to train; are all frozen, or its layers in a plain list?",
+            "the model has no parameters to train",
+            "check that not all are frozen",
+            "if its layers are in a plain list, use nn.ModuleList",
         )
     if not first_order:
         return

@@ -172,6 +172,8 @@ class Report:
         penalty: The points given for a `PEER_FAULT`.
         authors: The authors of the models concerned, or the sources of a checkpoint.
         violation: The cause of a `PEER_FAULT`.
+        hints: The things that a user can do about a refusal.
+        peer_name: What a refused peer has called itself, if anything. It is untrusted.
     """
 
     kind: ReportKind
@@ -180,6 +182,8 @@ class Report:
     penalty: float = 0.0
     authors: tuple[PeerId, ...] = ()
     violation: Violation | None = None
+    hints: tuple[str, ...] = ()
+    peer_name: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,6 +49,7 @@ class HandshakeState:
     visitor_hello: Hello | None = None  # Set if the peer is not in this node's run.
     run_notice: RunNotice | None = None  # The latest from such a peer.
     has_entered_run: bool = False  # True once such a peer has sent its second hello.
+    name: str = ""  # What the peer has called itself, for the report of a refusal. Untrusted.
     refusal_reported: bool = False
     other_schema: bytes = b""  # The peer's schema digest, while its outline is awaited.
     other_version: int | None = None  # The peer's protocol version, while its name is awaited.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
+from typing import NamedTuple
 
 from p2pnode.protocols.wire.quoting import quote
 
@@ -21,6 +22,13 @@ STATISTICS = "running statistics"  # Its shape is the number of channels that ar
 SIZE = re.compile(r"(?<=^sparse)-\d+")
 HASH = "~"  # Marks a hashed name.
 SHOWN_MAX = 60  # Characters that are shown of a peer's text.
+
+
+class Mismatch(NamedTuple):
+    """How a peer differs from this node, and the things that a user can do about it."""
+
+    text: str
+    hints: tuple[str, ...] = ()
 
 
 def outline_text(outline: Sequence[str], size_max: int) -> str:
@@ -45,8 +53,8 @@ def outline_text(outline: Sequence[str], size_max: int) -> str:
     return text
 
 
-def difference(local: Sequence[str], remote_text: str) -> str:
-    """Describe how a peer's model differs from the local one, or return "" if that is unknown.
+def difference(local: Sequence[str], remote_text: str) -> Mismatch | None:
+    """Describe how a peer's model differs from the local one, or return None if that is unknown.
 
     Args:
         local: The local schema's outline.
@@ -56,23 +64,23 @@ def difference(local: Sequence[str], remote_text: str) -> str:
     count, *lines = printable.split("; ")
     local_shapes = dict(map(_split_line, local))
     if not local_shapes or not count.isdecimal():
-        return ""
+        return None
     remote = [_split_line(line) for line in lines]
 
     remote_code = next((shape for name, shape in remote if name == ENTRIES), "models")
     local_code = local_shapes.get(ENTRIES, "models")
     if lines and SIZE.sub("", remote_code) != SIZE.sub("", local_code):
-        return (
-            f"it exchanges {quote(remote_code[:SHOWN_MAX])}, but this node uses {local_code}; "
-            "set mode identically on all nodes"
+        return Mismatch(
+            f"it exchanges {quote(remote_code[:SHOWN_MAX])}, but this node uses {local_code}",
+            ("set the same mode on all nodes",),
         )
 
     names_by_hash = {_hashed(name): name for name in local_shapes}
     remote = [(names_by_hash.get(name, name), shape) for name, shape in remote]
     if name := _different_metadata(local_shapes, dict(remote)):
-        return (
-            f"its metadata {name[:SHOWN_MAX]!r} differs from ours, or one of us has none; pass the "
-            "same values on all nodes, such as those of p2pnode.swarm_metadata()"
+        return Mismatch(
+            f"its metadata {name[:SHOWN_MAX]!r} differs from ours, or one of us has none",
+            ("pass the same values on all nodes, such as those of p2pnode.swarm_metadata()",),
         )
     has_unknown_layers = False
     for name, shape in reversed(remote):
@@ -82,17 +90,19 @@ def difference(local: Sequence[str], remote_text: str) -> str:
             return _tensor_difference(local, name, local_shapes.get(name), shape)
         has_unknown_layers = True
     if has_unknown_layers:
-        return "its layers differ from ours"
+        return Mismatch("its layers differ from ours")
     if lines and dict(remote).get(STATISTICS) != local_shapes.get(STATISTICS):
-        return "it shares other running statistics than we do; pass the same share on all nodes"
-    if int(count) != len(local):
-        return f"it has {int(count)} tensors, ours has {len(local)}"
-    if len(lines) == len(set(map(_kind, local))):
-        return (
-            "its tensors match ours, but its initial weights or its ScalarsConfig differ; restart "
-            "the newcomer with an invitation, or all members with a new run name"
+        return Mismatch(
+            "it shares other running statistics than we do", ("pass the same share on all nodes",)
         )
-    return "they differ in one of the first layers"
+    if int(count) != len(local):
+        return Mismatch(f"it has {int(count)} tensors, ours has {len(local)}")
+    if len(lines) == len(set(map(_kind, local))):
+        return Mismatch(
+            "its tensors match ours, but its initial weights or its ScalarsConfig differ",
+            ("restart the newcomer with an invitation", "restart all members with a new run name"),
+        )
+    return Mismatch("one of its first layers differs from ours")
 
 
 def _different_metadata(local: Mapping[str, str], remote: Mapping[str, str]) -> str:
@@ -109,21 +119,22 @@ def _different_metadata(local: Mapping[str, str], remote: Mapping[str, str]) -> 
 
 def _tensor_difference(
     local: Sequence[str], name: str, local_shape: str | None, remote_shape: str
-) -> str:
+) -> Mismatch:
     if name == FROZEN:
-        return (
-            "its frozen parameters differ from ours; start both from the same pretrained "
-            "weights, in the same precision if they have 4 or 8 bits, and from the same "
-            "torch.manual_seed where some of them are new"
+        hints = (
+            "start both from the same pretrained weights",
+            "if those have 4 or 8 bits, load them in the same precision",
+            "if some frozen parameters are new, call torch.manual_seed with the same seed",
         )
+        return Mismatch("its frozen parameters differ from ours", hints)
     shown_shape = quote(remote_shape[:SHOWN_MAX])
     if local_shape is None:
-        return f"it has a tensor {name[:SHOWN_MAX]!r} ({shown_shape}) that ours lacks"
-    message = f"'{name}' is {shown_shape} there and {local_shape} here"
+        return Mismatch(f"it has a tensor {name[:SHOWN_MAX]!r} ({shown_shape}) that ours lacks")
+    text = f"'{name}' is {shown_shape} there and {local_shape} here"
     only_first_dim_differs = remote_shape.partition("x")[2] == local_shape.partition("x")[2]
     if only_first_dim_differs and _is_last(name, local):
-        message += "; do both have the same number of classes?"
-    return message
+        return Mismatch(text, ("check that both have the same number of classes",))
+    return Mismatch(text)
 
 
 def _kind(line: str) -> str:

@@ -12,46 +12,43 @@ that run, so a link outlasts the choice of the run.
 
 from __future__ import annotations
 
-from p2pnode.protocols.api.effects import Hangup, ReportKind
+from p2pnode.protocols.api.effects import Hangup, Report, ReportKind
 from p2pnode.protocols.api.links import PENALTY_DUPLICATE, Link, LinkState
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.encoding import different_encodings
 from p2pnode.protocols.encoding.classes import class_hashes, has_others, moved_class
-from p2pnode.protocols.encoding.outline import difference, outline_text
+from p2pnode.protocols.encoding.outline import Mismatch, difference, outline_text
 from p2pnode.protocols.encoding.traits import describe_differences, select_traits
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.membership.hyparview import Membership
-from p2pnode.protocols.membership.roster_sync import BANNED_TEXT
+from p2pnode.protocols.membership.roster_sync import BANNED_TEXT, REMOVED_TEXT, UNINVITED_TEXT
 from p2pnode.protocols.wire.codec import VERSION
-from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.limits import TEXT_BYTES_MAX
 from p2pnode.protocols.wire.messages import Bye, CloseReason, Hello, ModelTraits
 from p2pnode.protocols.wire.quoting import quote
 
 REFUSALS = {  # The default text that a refused peer receives.
     CloseReason.OTHER_SWARM: "you belong to another swarm",
-    CloseReason.OTHER_SCHEMA: "your model has another schema",
+    CloseReason.OTHER_SCHEMA: "your model differs",
     CloseReason.OTHER_VERSION: f"you speak another version of the protocol, this is {VERSION}",
 }
 _NAME_PREFIX = "I am "  # Of the first `Bye` to a peer of another version.
 
 
 def _class_order_text(name: str, here: int, there: int) -> str:
-    return (
-        f"classes are numbered differently: '{name}' is {here} here and {there} there; "
-        "list them in the same order on both nodes"
-    )
+    return f"classes are numbered differently: '{name}' is {here} here and {there} there"
 
 
-def _explain_version(link: Link, farewell: str = "") -> str:
+def _explain_version(link: Link, farewell: str = "") -> Mismatch:
     """Describe the pending version mismatch, and clear it."""
     version = link.handshake.other_version or 0
     link.handshake.other_version = None
-    name = farewell.removeprefix(_NAME_PREFIX) if farewell.startswith(_NAME_PREFIX) else ""
-    return (
-        f"{quote(name) if name else 'it'} speaks version {version} of the protocol, and this node "
-        f"version {VERSION}; upgrade p2pnode {'there' if version < VERSION else 'here'}"
+    if farewell.startswith(_NAME_PREFIX):
+        link.handshake.name = farewell.removeprefix(_NAME_PREFIX)
+    return Mismatch(
+        f"it speaks version {version} of the protocol, and this node version {VERSION}",
+        (f"upgrade p2pnode {'there' if version < VERSION else 'here'}",),
     )
 
 
@@ -81,7 +78,8 @@ class Handshake:
             raise RemoteError("a second hello", PENALTY_DUPLICATE, code=Violation.UNEXPECTED)
         link.addresses = hello.addresses
         if hello.swarm != self._swarm:
-            self.refuse(link, CloseReason.OTHER_SWARM, "it belongs to another swarm", turn)
+            mismatch = Mismatch(f"it belongs to another swarm than '{self._settings.swarm}'")
+            self.refuse(link, CloseReason.OTHER_SWARM, mismatch, turn)
         elif self._is_visitor(hello):
             link.state = LinkState.OPEN
             link.handshake.visitor_hello = hello
@@ -89,9 +87,12 @@ class Handshake:
             self._refuse_schema(link, hello.schema, turn)
         elif moved := moved_class(self._settings.classes, hello.classes):
             name, local_index, remote_index = moved
-            text = _class_order_text(name, local_index, remote_index)
+            mismatch = Mismatch(
+                _class_order_text(name, local_index, remote_index),
+                ("list the classes in the same order on both nodes",),
+            )
             peer_message = _class_order_text(name, remote_index, local_index)
-            self.refuse(link, CloseReason.OTHER_SCHEMA, text, turn, peer_message=peer_message)
+            self.refuse(link, CloseReason.OTHER_SCHEMA, mismatch, turn, peer_message=peer_message)
         else:
             link.state = LinkState.OPEN
             if has_others(self._settings.classes, hello.classes):
@@ -117,6 +118,7 @@ class Handshake:
             handshake.visitor_hello = hello
             return
         handshake.visitor_hello = None
+        handshake.name = handshake.run_notice.member if handshake.run_notice else ""
         handshake.run_notice = None
         handshake.is_member = False
         link.state = LinkState.GREETING
@@ -156,8 +158,11 @@ class Handshake:
         if is_refusal and not link.handshake.refusal_reported:
             # The wire format has no separate code for a ban, only this fixed text.
             kind = ReportKind.BANNED if bye.text == BANNED_TEXT else ReportKind.REFUSED
-            text = f"peer {peer_text(link.peer)} refused us: {quote(bye.text)}"
-            turn.report(kind, link.peer, text)
+            text = f"it has refused this node: {quote(bye.text)}"
+            needs_invitation = bye.text in (REMOVED_TEXT, UNINVITED_TEXT)
+            hints = ("ask the swarm's creator for a new invitation",) if needs_invitation else ()
+            mismatch = Mismatch(text, hints)
+            self._report_refusal(link, mismatch, turn, kind=kind)
         turn.add(Hangup(link.peer, f"the peer closed the link: {bye.text}"))
 
     def on_down(self, link: Link, turn: Turn) -> None:
@@ -168,10 +173,16 @@ class Handshake:
             self._report_refusal(link, self._explain_schema(link), turn)
 
     def refuse(
-        self, link: Link, reason: CloseReason, text: str, turn: Turn, *, peer_message: str = ""
+        self,
+        link: Link,
+        reason: CloseReason,
+        mismatch: Mismatch,
+        turn: Turn,
+        *,
+        peer_message: str = "",
     ) -> None:
-        """Refuse a peer. `text` is reported locally; `peer_message` overrides `REFUSALS`."""
-        self._report_refusal(link, text, turn)
+        """Refuse a peer. `mismatch` is reported locally; `peer_message` overrides `REFUSALS`."""
+        self._report_refusal(link, mismatch, turn)
         self._membership.give_up(link.peer, turn.now, refused=True)
         self._membership.close(link, reason, peer_message or REFUSALS[reason], turn)
 
@@ -189,13 +200,9 @@ class Handshake:
     def _refuse_schema(self, link: Link, remote_schema: bytes, turn: Turn) -> None:
         if encodings := different_encodings(self._settings.schema, remote_schema):
             local, remote = encodings
-            text = (
-                f"encoding of models is '{remote}', ours is '{local}'; set the same `encoding` on "
-                "both"
-            )
-            self.refuse(
-                link, CloseReason.OTHER_SCHEMA, f"its {text}", turn, peer_message=f"your {text}"
-            )
+            text = f"encoding of models is '{remote}', ours is '{local}'"
+            mismatch = Mismatch(f"its {text}", ("set the same `encoding` on both nodes",))
+            self.refuse(link, CloseReason.OTHER_SCHEMA, mismatch, turn, peer_message=f"your {text}")
             return
         # Both sides send their outlines, so that each can name the difference.
         link.handshake.other_schema = remote_schema
@@ -203,15 +210,18 @@ class Handshake:
         outline = outline_text(self._settings.outline, TEXT_BYTES_MAX)
         turn.send(link.peer, Bye(CloseReason.OTHER_SCHEMA, outline))
 
-    def _explain_schema(self, link: Link, remote_outline: str = "") -> str:
+    def _explain_schema(self, link: Link, remote_outline: str = "") -> Mismatch:
         """Describe the pending schema mismatch, and clear it."""
         remote = link.handshake.other_schema.hex()[:8]
         local = self._settings.schema.hex()[:8]
         link.handshake.other_schema = b""
-        detail = difference(self._settings.outline, remote_outline) or f"{remote}, ours is {local}"
-        return f"its model has another schema: {detail}"
+        unexplained = Mismatch(f"its schema is {remote}, ours is {local}")
+        text, hints = difference(self._settings.outline, remote_outline) or unexplained
+        return Mismatch(f"the models differ: {text}", hints)
 
-    def _report_refusal(self, link: Link, text: str, turn: Turn) -> None:
+    def _report_refusal(
+        self, link: Link, mismatch: Mismatch, turn: Turn, *, kind: ReportKind = ReportKind.REFUSED
+    ) -> None:
         link.handshake.refusal_reported = True
-        message = f"peer {peer_text(link.peer)} refused by swarm '{self._settings.swarm}': {text}"
-        turn.report(ReportKind.REFUSED, link.peer, message)
+        text, hints = mismatch
+        turn.add(Report(kind, link.peer, text, hints=hints, peer_name=link.handshake.name))

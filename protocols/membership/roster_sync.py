@@ -33,8 +33,8 @@ RECORDS_PER_CHARGE = 4
 PUSHES_PER_S = 2.0
 PUSH_BURST = 64.0
 BANNED_TEXT = "it is banned from this swarm"  # A banned member learns nothing else.
-REMOVED_TEXT = "a ban has revoked your invitation before the creator knew you; ask for a new one"
-UNINVITED_TEXT = "your invitation is used up, or the swarm is full; ask its creator for a new one"
+REMOVED_TEXT = "a ban has revoked your invitation before the creator knew you"
+UNINVITED_TEXT = "your invitation is used up, or the swarm is full"
 
 
 class RosterSync:

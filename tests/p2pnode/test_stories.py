@@ -1,4 +1,4 @@
-"""The complete output of five ordinary stories. No other tests check the wording of messages.
+"""The complete output of six ordinary stories. No other tests check the wording of messages.
 
 After an intended change, run them with UPDATE_STORIES=1, and review the diff.
 """
@@ -9,15 +9,16 @@ import asyncio
 import os
 import re
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import nn
 
 import p2pnode
-from p2pnode.loop.joining import _warn_once
+from p2pnode.loop.joining import _notify_once
 from tests.support.commands import command
 from tests.support.daemons import Daemon
 from tests.support.daemons import start_daemon as start_daemon
@@ -27,6 +28,7 @@ from tests.virtual.lab import Lab, Machine, run_lab
 
 STORIES = Path(__file__).parents[1] / "golden" / "stories"
 NAMES = ("ann", "bob", "cy")
+LABELS = ("healthy", "ill")
 EPOCHS = 4
 EPOCH_STEPS = 25
 STEP_S = 0.5
@@ -54,10 +56,13 @@ def check_story(name: str, outputs: dict[str, list[str]], directory: Path) -> No
     assert text == path.read_text("utf-8")
 
 
-def train(machine: Machine, *, min_members: int = 2, rate: float = 0.1) -> None:
+def train(
+    machine: Machine, *, min_members: int = 2, rate: float = 0.1, labels: Sequence[str] = LABELS
+) -> None:
     generator = torch.Generator().manual_seed(machine.index)
     batches = list(torch.randn(EPOCH_STEPS, 32, 4, generator=generator))
     model = nn.Linear(4, 2)
+    model.config = SimpleNamespace(id2label=dict(enumerate(labels)))
     optimizer = torch.optim.SGD(model.parameters(), lr=rate)
     arguments = machine.join_arguments
     arguments["config"] |= {"name": NAMES[machine.index]}
@@ -106,11 +111,21 @@ async def refusal(lab: Lab) -> None:
     await lab.finish()
 
 
+async def swapped_labels(lab: Lab) -> None:
+    labels = iter((LABELS[::-1], LABELS))
+    await lab.start(train, members=1)
+    (bob,) = await lab.start(lambda machine: train(machine, labels=next(labels)), members=1)
+    await lab.until(lambda: not bob.latest.is_running)
+    await asyncio.sleep(20)
+    bob.start()
+    await lab.finish()
+
+
 @pytest.mark.realtime
-@pytest.mark.parametrize("story", [healthy, restart, absence, refusal])
+@pytest.mark.parametrize("story", [healthy, restart, absence, refusal, swapped_labels])
 def test_scripts_print_their_story(story: Callable[[Lab], Awaitable[None]], tmp_path: Path) -> None:
     torch.manual_seed(0)
-    _warn_once.cache_clear()  # All scripts share this process.
+    _notify_once.cache_clear()  # All scripts share this process.
     lab = run_lab(story, tmp_path)
     outputs = {}
     for machine in lab.machines:

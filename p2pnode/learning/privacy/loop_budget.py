@@ -260,9 +260,10 @@ class LoopBudget:
         message = f"the privacy budget of epsilon {limit:g} lasts until step {last_step:,}"
         if last_step < plan:
             needed = math.ceil(100 * self._epsilon_after(plan - steps)) / 100
-            message = (
-                f"warning: {message} of {plan:,}, and later steps are not published; the plan "
-                f'needs epsilon {needed:g}, or more noise, as from PrivacyEngine(accountant="rdp")'
+            message = with_hints(
+                f"warning: {message} of {plan:,}, and later steps are not published",
+                f"raise the budget to epsilon {needed:g}",
+                'add more noise, as from PrivacyEngine(accountant="rdp")',
             )
         notify(message)
 

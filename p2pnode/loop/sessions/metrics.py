@@ -38,11 +38,13 @@ class ReportedMetrics:
             name = printable(str(key))[:NAME_LENGTH_MAX]
             number = _to_number(value)
             if number is None:
-                self._skip(name, "it is not a single number; report each value under its own name")
+                self._skip(
+                    name, "it is not a single number", "report each value under its own name"
+                )
             elif name in values or len(values) < METRICS_MAX:
                 values[name] = number
             else:
-                self._skip(name, f"the limit is {METRICS_MAX} metrics; report fewer")
+                self._skip(name, f"the limit is {METRICS_MAX} metrics", "report fewer")
         self.values = values
 
     def update_loss(self, loss: float) -> None:
@@ -63,10 +65,10 @@ class ReportedMetrics:
         sums = statistics.to_dict()
         return replace(result, reported=tuple(values.items()), sums=tuple(sums.items()))
 
-    def _skip(self, name: str, reason: str) -> None:
+    def _skip(self, name: str, reason: str, hint: str) -> None:
         if reason not in self._skipped:
             self._skipped.add(reason)
-            notify(f"the metric '{name}' is not shown, because {reason}")
+            notify(f"the metric '{name}' is not shown, because {reason}", hint)
 
 
 def _to_number(value: Any) -> float | None:

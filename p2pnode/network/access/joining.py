@@ -313,14 +313,14 @@ def is_stranger(access: Access | OpenAccess, peer: PeerId) -> bool:
     return peer not in access.roster.members and not is_named
 
 
-def refusal_hint(access: Access | OpenAccess) -> str:
-    """Return the likely reason why a member refused this node, with a remedy."""
+def explain_refusal(access: Access | OpenAccess) -> tuple[str, str]:
+    """Return the likely reason why a member did not admit this node, and a hint."""
     if access.status == AccessState.JOINING:
         return (
-            "the invitation has expired, is used up or was revoked by a ban, or the swarm is full, "
-            "so ask the swarm's creator for a new one (`p2pnode invite`)"
+            "the invitation has expired, is used up or was revoked by a ban, or the swarm is full",
+            "ask the swarm's creator for a new invitation (`p2pnode invite`)",
         )
     return (
-        "it may not know this node, or this node is banned, so ask the swarm's creator for an "
-        "invitation (`p2pnode invite`) if no member admits it"
+        "it may not know this node, or this node is banned",
+        "if no member admits this node, ask the creator for an invitation (`p2pnode invite`)",
     )

@@ -33,6 +33,7 @@ from zeroconf import ServiceStateChange, Zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from p2pnode.config.multiaddr import is_loopback, machine_ips
+from p2pnode.errors import with_hints
 from p2pnode.network.discovery.interface import OnAddresses
 from p2pnode.protocols.api.token_buckets import TokenBuckets
 from p2pnode.protocols.wire.identity import PeerId, peer_text
@@ -61,14 +62,13 @@ SENDER_BYTES_BURST = 256 * 1024
 SENDERS_MAX = 256  # Senders with a token bucket: a large local network.
 MDNS_PORT = 5353
 
-_NO_PERMISSION = (
-    "multicast is not permitted; grant this process access to the local network, or set mdns = "
-    "false"
+_TURN_OFF = "set mdns = false"
+_NO_PERMISSION = with_hints(
+    "multicast is not permitted", "grant this process access to the local network", _TURN_OFF
 )
 _OPEN_ERRORS: dict[int | None, str] = {
-    errno.EADDRINUSE: (
-        "UDP port 5353 is held by a program that doesn't share it; stop that program, or set mdns "
-        "= false"
+    errno.EADDRINUSE: with_hints(
+        "UDP port 5353 is held by a program that doesn't share it", "stop that program", _TURN_OFF
     ),
     errno.EACCES: _NO_PERMISSION,
     errno.EPERM: _NO_PERMISSION,
@@ -174,10 +174,9 @@ class Mdns:
                         await browser.own_announcement_seen.wait()
                 except TimeoutError:
                     names = ", ".join(interfaces)
-                    raise MdnsError(
-                        f"multicast packets sent on {names} are not received; allow UDP port 5353 "
-                        "in the firewall"
-                    ) from None
+                    problem = f"multicast packets sent on {names} are not received"
+                    hint = "allow UDP port 5353 in the firewall"
+                    raise MdnsError(with_hints(problem, hint)) from None
                 yield
 
     def _lan_addresses(self) -> list[str]:
@@ -305,9 +304,9 @@ async def _open(interfaces: Sequence[str]) -> AsyncIterator[AsyncZeroconf]:
             trial.bind(("", MDNS_PORT))
         zeroconf = AsyncZeroconf(interfaces=list(interfaces))
     except OSError as error:
-        message = (
-            f"no multicast on {', '.join(interfaces)} ({error.strerror or error}); set mdns = "
-            "false if that is intended"
+        message = with_hints(
+            f"no multicast on {', '.join(interfaces)} ({error.strerror or error})",
+            f"if that is intended, {_TURN_OFF}",
         )
         raise MdnsError(_OPEN_ERRORS.get(error.errno, message)) from error
     try:
@@ -349,8 +348,6 @@ def multicast_interfaces(addresses: Sequence[str]) -> tuple[str, ...]:
     external = [ip for ip in local if not is_loopback(ip)]
     usable = external or [ip for ip in local if ":" not in ip]  # ::1 has no multicast.
     if not usable:
-        raise MdnsError(
-            "no usable interface: listen on an address of the local network, for example "
-            "/ip4/0.0.0.0/tcp/4001"
-        )
+        hint = "listen on an address of the local network, for example /ip4/0.0.0.0/tcp/4001"
+        raise MdnsError(with_hints("no usable interface", hint))
     return tuple([ip for ip in usable if ":" not in ip] or usable)

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any
 
+from p2pnode.errors import split_hints, with_hints
 from p2pnode.network.discovery.interface import OnAddresses, PollSource, PushSource
 from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.wire.identity import peer_from_text
@@ -264,8 +265,9 @@ def _failure(task: asyncio.Task[Any]) -> str:
         return "cancelled itself"
     if (error := task.exception()) is None:
         return ""
-    text = " ".join(str(error)[:200].split())
-    return f"{type(error).__name__}: {text}" if text else type(error).__name__
+    line, hints = split_hints(str(error))
+    text = " ".join(line[:200].split())
+    return with_hints(f"{type(error).__name__}: {text}" if text else type(error).__name__, *hints)
 
 
 def usable(result: object) -> tuple[str, ...]:

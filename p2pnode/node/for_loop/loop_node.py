@@ -70,7 +70,7 @@ from p2pnode.protocols.api.phases import EndReason
 from p2pnode.protocols.records.statistics_mode import StatisticsStatus
 from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.wire.quoting import quote
-from p2pnode.status.alerts import Alert
+from p2pnode.status.alerts import Alert, AlertCode
 from p2pnode.status.node import NodeState
 from p2pnode.status.progress import SwarmProgress, collect_progress
 from p2pnode.storage.directory import LOG_FILE
@@ -228,6 +228,9 @@ class LoopNode(Node):
                 self._setup_checked.set()
 
     def _on_alert(self, alert: Alert) -> None:
+        is_joining = bool(self.config.join) and not self._expects_peers
+        if alert.code is AlertCode.LINK_REFUSED and is_joining and self._driver.refusal_error():
+            return  # `join` raises it.
         self.reporter.on_alert(alert, expects_peers=self._expects_peers)
 
     def _check_alerts(self) -> None:

@@ -323,6 +323,8 @@ def _with_network(
             peer_id=peer_text(peer),
             kind=refusal.kind,
             reason=refusal.reason,
+            hints=refusal.hints,
+            name=refusal.name,
             seconds_ago=round(now - refusal.at, 3),
         )
         for peer, refusal in reversed(driver.refusals.items())

@@ -23,7 +23,7 @@ from typing import Any, Literal, TypeVar
 from p2pnode.config.config import Config, command
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.ipc.messages import FitsRun, PrepareRun, Ready
-from p2pnode.network.access.joining import refusal_hint
+from p2pnode.network.access.joining import explain_refusal
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.transport import FetchResult, RunOffer, Transport, WeightsRequest
 from p2pnode.node.driver import CoreDriver
@@ -312,7 +312,7 @@ class RunEntry:
         except ConfigError as error:
             if self._is_loop or error.code is not ErrorCode.JOIN_TIMED_OUT:
                 raise
-            log.warning("%s; training alone", error)
+            log.warning("%s", with_hints(f"training alone: {error.headline}", *error.hints))
             await self.enter_without_asking(can_ask=False)
         finally:
             self._driver.join_attempts.end_wait()
@@ -380,8 +380,8 @@ class RunEntry:
         others = f"members other than {list_names(here)}" if here else "other members"
         proceed = command("proceed", self._config.data_dir)
         return [
-            f"waiting for the interrupted run's {others}; it starts over if all come at step 0",
-            "start the scripts at the other sites",
+            f"waiting for the interrupted run's {others}",
+            "start the scripts at the other sites (the run starts over if all begin at step 0)",
             *([] if core.visitors else [GET_FINAL_MODEL]),
             f"to continue from its old weights instead, run {proceed}",
         ]
@@ -389,7 +389,8 @@ class RunEntry:
     def _describe_wait_for_partner(self, core: CoreStatus) -> str:
         text = describe_missing(self.notice, core.visitors, 1, self.request.min_members)
         if any(each.kind is RefusalKind.NOT_ADMITTED for each in self._driver.refusals.values()):
-            text += f"; a member has refused this node: {refusal_hint(self._access)}"
+            cause, hint = explain_refusal(self._access)
+            return with_hints(f"{text}, but a member has refused this node: {cause}", hint)
         return text
 
     def _has_heard_all(self, core: CoreStatus, waited_s: float) -> bool:
@@ -405,16 +406,16 @@ class RunEntry:
         return waited_s > (CONNECT_S_MAX if is_dialing else minimum_s)
 
     def _check_not_banned(self) -> None:
-        for refusal in self._driver.refusals.values():
-            if refusal.kind is RefusalKind.BANNED:
-                raise ConfigError(printable(refusal.reason), code=ErrorCode.JOIN_REFUSED)
+        if error := self._driver.refusal_error({RefusalKind.BANNED}):
+            raise error
 
     def _find_obstacle(self, access: Access) -> str:
         """Return why no member is connected. Raises `ConfigError` if waiting cannot help."""
         check_not_refused(self._driver)
         for peer, refusal in self._driver.refusals.items():
             if refusal.kind is RefusalKind.NOT_ADMITTED:
-                problem = f"a member has refused this node: {refusal_hint(access)}"
+                cause, hint = explain_refusal(access)
+                problem = with_hints(f"a member has refused this node: {cause}", hint)
                 refused_s = refusal.at - self._first_refusals.setdefault(peer, refusal.at)
                 if refused_s >= REFUSED_S_MIN:
                     raise ConfigError(problem, code=ErrorCode.JOIN_REFUSED)
@@ -737,9 +738,8 @@ class RunEntry:
 
 def check_not_refused(driver: CoreDriver) -> None:
     """Raise `ConfigError` if settings or versions differ, because waiting does not help then."""
-    for refusal in driver.refusals.values():
-        if refusal.kind in (RefusalKind.HANDSHAKE, RefusalKind.BANNED):
-            raise ConfigError(printable(refusal.reason), code=ErrorCode.JOIN_REFUSED)
+    if error := driver.refusal_error():
+        raise error
 
 
 def _kind_of(config: Config) -> RunKind:

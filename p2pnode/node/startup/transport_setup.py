@@ -16,7 +16,7 @@ from dataclasses import replace
 
 from p2pnode.config.config import Config
 from p2pnode.config.multiaddr import EVERY_IPV6, network_ips, with_ipv6
-from p2pnode.errors import ConfigError, TransportError
+from p2pnode.errors import ConfigError, TransportError, with_hints
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.transport import OnEvent, Transport
@@ -79,11 +79,8 @@ def _save_port(store: Store, transport: Transport) -> None:
 def _warn_if_unreachable(listen: tuple[str, ...]) -> None:
     listens_on_ipv4_only = all(address.startswith("/ip4/0.0.0.0/") for address in listen)
     if listens_on_ipv4_only and network_ips(6) and not network_ips(4):
-        log.warning(
-            "no other machine can reach this node, because this machine has only IPv6; listen on "
-            "%s",
-            EVERY_IPV6,
-        )
+        problem = "no other machine can reach this node, because this machine has only IPv6"
+        log.warning("%s", with_hints(problem, f"listen on {EVERY_IPV6}"))
 
 
 def _free_port() -> str:

@@ -75,7 +75,9 @@ def make_learner(
             if not host.names.issuperset(model.shapes):
                 raise ConfigError(
                     f"task '{settings.task}' keeps some parameters local (share), which scalars "
-                    "mode doesn't support; share all of them, or set mode to sparse",
+                    "mode doesn't support",
+                    "share all of them",
+                    "set mode to sparse",
                     code=ErrorCode.UNSUITABLE_MODE,
                     subject="share",
                 )

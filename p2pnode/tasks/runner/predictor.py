@@ -103,8 +103,9 @@ def copy_for_numpy(value: Tensor) -> Tensor:
 def _unsupported(verb: str, found: object) -> ConfigError:
     kind = f"shape {tuple(found.shape)}" if isinstance(found, Tensor) else type(found).__name__
     return ConfigError(
-        f"predict needs a model that {verb} one tensor with a row per sample, found {kind}; wrap "
-        "the model, or use weights",
+        f"predict needs a model that {verb} one tensor with a row per sample, found {kind}",
+        "wrap the model",
+        "use weights",
         code=ErrorCode.INVALID_TASK,
         subject="model",
     )

@@ -85,9 +85,9 @@ def test_names_outlines_traits_and_errors_are_quoted() -> None:
     messages = [
         list_names([text]),
         list_endpoints([text]),
-        difference(["weight 3"], f"1; weight {text}"),
-        difference(["weight 3"], f"1; other {text}"),
-        difference(["weight 3"], f"1; entries {text}"),
+        difference(["weight 3"], f"1; weight {text}").text,
+        difference(["weight 3"], f"1; other {text}").text,
+        difference(["weight 3"], f"1; entries {text}").text,
         describe_differences([Trait("", "type", "ReLU")], [Trait("", "type", text)]),
         root_cause_text(ValueError(text)),
     ]

@@ -105,7 +105,7 @@ async def test_reconnects_to_remembered_peer(make: Callable[..., Node]) -> None:
     ("other", "reason"),
     [
         ({"swarm": "other"}, "another swarm"),
-        ({"task": make_wide_task}, "another schema"),
+        ({"task": make_wide_task}, "the models differ"),
         ({"encoding": "plain"}, "`encoding`"),
     ],
     ids=["swarm", "schema", "encoding"],

@@ -189,7 +189,7 @@ def test_a_refused_guest_is_not_advised_to_fix_its_network() -> None:
     joining = {"reach": "local", "failed": ["/ip4/10.0.0.1/tcp/1"]}
     alerts = status_with(peers=0, joining=joining, refusals=[REFUSAL]).alerts
     [alert] = (alert for alert in alerts if alert.code is AlertCode.NOT_ADMITTED)
-    assert "another swarm" in alert.hints[0]
+    assert "another swarm" in alert.message
     assert ACROSS_NETWORKS not in str(alert)
 
 

@@ -289,7 +289,7 @@ TestAnything.settings = settings(max_examples=20, stateful_step_count=60, deadli
 @pytest.mark.parametrize(
     ("version", "farewell", "expected"),
     [
-        (VERSION + 1, "I am ann", f"ann speaks version {VERSION + 1} .* upgrade p2pnode here"),
+        (VERSION + 1, "I am ann", f"^ann: it speaks version {VERSION + 1} .* upgrade p2pnode here"),
         (1, "you speak another version", "it speaks version 1 .* upgrade p2pnode there"),
         (0, None, "it speaks version 0"),
     ],
@@ -308,5 +308,5 @@ def test_a_peer_of_another_version_is_refused_by_name_and_without_a_penalty(
         bench.raw(1, bytes((version,)) + encode(Bye(CloseReason.OTHER_VERSION, farewell))[1:])
     (report,) = Bench.of(fx.Report, bench.all)
     assert report.kind is fx.ReportKind.REFUSED
-    assert re.search(expected, report.text)
+    assert re.search(expected, f"{report.peer_name}: {report.text} {' '.join(report.hints)}")
     assert bench.score(1) == 0

@@ -74,4 +74,4 @@ def test_a_peers_bytes_raise_only_value_error(data: bytes) -> None:
 def test_both_sides_of_a_refused_link_name_the_value(other: dict[str, object]) -> None:
     outlines = (schema_with(columns=1, words=["a"]).outline, schema_with(**other).outline)
     for local, remote in (outlines, outlines[::-1]):
-        assert "'words'" in difference(local, outline_text(remote, TEXT_BYTES_MAX))
+        assert "'words'" in difference(local, outline_text(remote, TEXT_BYTES_MAX)).text

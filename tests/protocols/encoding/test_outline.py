@@ -50,13 +50,18 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
     return (*adapters, *heads, "frozen parameters eace46ff")
 
 
+def describe(ours: tuple[str, ...], theirs: str) -> str:
+    mismatch = difference(ours, theirs)
+    return "; ".join([mismatch.text, *mismatch.hints]) if mismatch else ""
+
+
 @pytest.mark.parametrize(
     ("ours", "theirs", "says"),
     [
         (
             outline(8, 16, 3),
             outline(8, 16, 4),
-            "'1.weight' is 4x16 there and 3x16 here; do both have the same number of classes?",
+            "'1.weight' is 4x16 there and 3x16 here; check that both have the same number",
         ),
         (outline(8, 16, 3), outline(9, 16, 3), "'0.weight' is 16x9 there and 16x8 here"),
         (outline(8, 3), outline(8, 3, 3), "it has a tensor '1.weight' (3x3) that ours lacks"),
@@ -70,7 +75,7 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
         (
             outline(9, *range(8, 48)),
             outline(7, *range(8, 48)),
-            "they differ in one of the first layers",
+            "one of its first layers differs",
         ),
         (
             adapted(rank=8),
@@ -92,7 +97,7 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
         (
             (*outline(8, 16, 3), "entries sparse-195"),
             (*outline(8, 16, 4), "entries sparse-212"),
-            "'1.weight' is 4x16 there and 3x16 here; do both have the same number of classes?",
+            "'1.weight' is 4x16 there and 3x16 here; check that both have the same number",
         ),
         (
             (*adapted(rank=8), "entries sparse-4800000"),
@@ -102,19 +107,19 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
         (
             outline(8, 3),
             (*outline(8, 3), "entries log"),
-            "it exchanges log, but this node uses models; set mode",
+            "it exchanges log, but this node uses models; set the same mode",
         ),
         (
             (*outline(8, 3), "entries log"),
             outline(8, 3),
-            "it exchanges models, but this node uses log; set mode",
+            "it exchanges models, but this node uses log; set the same mode",
         ),
     ],
 )
 def test_the_first_difference_is_named(
     ours: tuple[str, ...], theirs: tuple[str, ...], says: str
 ) -> None:
-    description = difference(ours, outline_text(theirs, TEXT_BYTES_MAX))
+    description = describe(ours, outline_text(theirs, TEXT_BYTES_MAX))
     assert description.startswith(says)
     assert bool(description) == bool(says)
 
@@ -122,8 +127,8 @@ def test_the_first_difference_is_named(
 @given(text=st.text(letters.ANY, max_size=200))
 @settings(max_examples=50, deadline=None, database=None)
 def test_peer_text_is_only_quoted_or_compared(text: str) -> None:
-    assert "\n" not in difference(outline(8, 3), text)
-    assert "\n" not in difference(outline(8, 3), f"3; {text}")
+    assert "\n" not in describe(outline(8, 3), text)
+    assert "\n" not in describe(outline(8, 3), f"3; {text}")
 
 
 def test_outline_fits_its_size_limit() -> None:

@@ -338,8 +338,8 @@ def test_encoding_mismatch_is_reported_on_both_sides() -> None:
     world = Swarm.started([FakeNode(), FakeNode(schema=with_encoding(SCHEMA, "int8"))])
     world.run(10)
     reported = [world.reports(fx.ReportKind.REFUSED, number)[-1].text for number in (0, 1)]
-    assert "'int8', ours is 'plain'; set the same `encoding`" in reported[0]
-    assert "'plain', ours is 'int8'; set the same `encoding`" in reported[1]
+    assert "'int8', ours is 'plain'" in reported[0]
+    assert "'plain', ours is 'int8'" in reported[1]
 
 
 def test_backoff_grows_unless_the_node_is_alone() -> None:

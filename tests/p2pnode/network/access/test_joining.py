@@ -20,7 +20,12 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.inviting import Routes, invite, pass_on
-from p2pnode.network.access.joining import join_addresses, join_or_create, refusal_hint, save_change
+from p2pnode.network.access.joining import (
+    explain_refusal,
+    join_addresses,
+    join_or_create,
+    save_change,
+)
 from p2pnode.network.access.key_file import FILE
 from p2pnode.network.access.offline import _apply_to_roster, do_offline, note_addresses
 from p2pnode.network.access.policy import Access, OpenAccess
@@ -291,7 +296,7 @@ def test_used_up_invitation_is_reported(
     late = carol.enter(join=[text])
     assert meet(guest, host)
     assert not meet(late, host)
-    assert "the invitation has expired, is used up or was revoked by a ban" in refusal_hint(late)
+    assert "is used up" in explain_refusal(late)[0]
     assert meet(directory("dave").enter(join=[invite(host, Routes([bob.address]))]), guest)
     assert decode(invite(host, Routes([alice.address]), uses=7)).uses == 7
 
