@@ -58,7 +58,8 @@ def check_memory(needed_bytes: int, device: torch.device) -> None:
         raise ConfigError(
             f"in sparse mode this model needs {format_size(needed_bytes)} of additional memory on "
             f"{device}, and {format_size(available)} is available",
-            "free memory, raise the memory limit of the container or job",
+            "free memory",
+            "raise the memory limit of the container or job",
             SMALLER_MODEL_HINT,
             code=ErrorCode.NOT_ENOUGH_MEMORY,
             subject="model",

@@ -42,7 +42,7 @@ WATCHED_STEPS = 30
 CLIPPED_STEPS_MIN = 3
 CLIPPED_TOLERANCE = 1e-5
 
-WITHOUT_HINT = "or leave out share_gradients at all sites"
+WITHOUT_HINT = "leave out share_gradients at all sites"
 CLIPS_EARLY = with_hints(
     "warning: the script clips its own gradient before it is shared, which can cost much accuracy",
     "remove that, and pass the norm to join() as max_grad_norm, which clips the members' mean",
@@ -302,4 +302,4 @@ class _Timing:
                 f"so the run ends in about {format_duration(steps * step_s)}"
             )
             less = f"train fewer parameters: a step sends {self._size / 1e6:.2g} MB to each member"
-            notify(line, less, "or accumulate more batches in each step", WITHOUT_HINT)
+            notify(line, less, "accumulate more batches in each step", WITHOUT_HINT)

@@ -149,7 +149,7 @@ class PlannedRun:
                 with_hints(
                     f"{subject} only {fewer} of {more} members, so it is not comparable: a score "
                     "can rise while the model forgets a site",
-                    "all wait instead if min_members is the number of sites, and nobody proceeds",
+                    "to wait for all instead, pass the number of sites as min_members",
                 )
             )
         self.has_unequal_means = True
@@ -301,8 +301,8 @@ class _LinkWatch:
                 "share_gradients=True needs a link between all members, but this one has none "
                 f"to {printable(list_names(names))}",
                 "open a port at one of the sites, or use a relay (`p2pnode doctor` checks that)",
-                "a run can have ten members, including those that only evaluate",
-                "or leave out share_gradients at all sites",
+                "use at most ten members, counting those that only evaluate",
+                "leave out share_gradients at all sites",
                 code=ErrorCode.NOT_CONNECTED,
                 subject="share_gradients",
             )

@@ -20,7 +20,8 @@ def check_private_layers(model: nn.Module) -> None:
             raise _unsupported(
                 f"'{name}' ({type(layer).__name__}) can't be private, since it uses statistics of "
                 "several samples",
-                "keep it in evaluation mode with fixed statistics, replace it with GroupNorm",
+                "keep it in evaluation mode with fixed statistics",
+                "replace it with GroupNorm",
                 FIX_LAYERS,
             )
         if getattr(layer, "max_norm", None):

@@ -183,7 +183,7 @@ def check_spending_is_known(
         f"the script resumes at step {resume_step:,}, but {data_dir} has a record of the spent "
         f"privacy budget for only {recorded:,} steps",
         f"copy {BUDGET_FILE} from the old data directory into it",
-        'or state what is left, as in config={"private": {"epsilon": 2, "is_remaining": True}}',
+        'state what is left, as in config={"private": {"epsilon": 2, "is_remaining": True}}',
     )
     raise ConfigError(message, code=ErrorCode.PRIVACY_CHANGED, subject="private")
 
