@@ -9,6 +9,7 @@ from benchmarks import (
     BenchmarkError,
     ablations,
     claims,
+    language_model,
     methods,
     open_ended,
     seconds,
@@ -22,13 +23,14 @@ from benchmarks.rivals import tuned
 from benchmarks.tables import hospitals, public
 from benchmarks.workloads import lists, report
 
-RELEASE_MINUTES_MAX = 300  # On two cores.
+RELEASE_MINUTES_MAX = 310  # On two cores.
 
 MEASUREMENTS = [
     *lists.MEASUREMENTS,
     *ablations.MEASUREMENTS,
     *waits.MEASUREMENTS,
     *claims.MEASUREMENTS,
+    *language_model.MEASUREMENTS,
     *methods.MEASUREMENTS,
     *open_ended.MEASUREMENTS,
     *hospitals.MEASUREMENTS,
@@ -45,6 +47,7 @@ TABLES: dict[str, Callable[[Mapping[str, Runs]], str]] = {
     "ablations": ablations.table,
     "waits": waits.table,
     "claims": claims.table,
+    "language_model": language_model.table,
     "methods": methods.table,
     "open_ended": open_ended.table,
     "hospitals": hospitals.table,
