@@ -168,8 +168,8 @@ def _serve(settings: Config, screen: Screen, *, dashboard: str | None) -> None:
             if error.is_other_job:
                 raise
             stop = command("stop", settings.data_dir)
-            message = f"{error}, or stop that node with {stop}"
-            raise ConfigError(message, code=error.code, subject=error.subject) from None
+            hint = f"stop that node with {stop}"
+            raise ConfigError(str(error), hint, code=error.code, subject=error.subject) from None
 
 
 def _try_to_announce(node: Node, screen: Screen) -> None:
@@ -207,7 +207,7 @@ def _announce(node: Node, screen: Screen) -> None:
     ):
         screen.text(f"p2pnode run --join {join}")
         if warning:
-            log.warning("%s", warning)
+            log.log(logging.INFO if reach.is_private_network else logging.WARNING, "%s", warning)
     elif join is not None or status.joining is not None:
         when = "" if status.joining is None else ", once a member has admitted this node"
         screen.text(

@@ -32,8 +32,7 @@ LOCAL_AVERAGE = with_hints(
 )
 SCHEDULE_HINTS = (
     "use the same max_epochs at all sites, and no max_steps or val_check_interval",
-    "use the same max_steps and val_check_interval at all sites, with "
-    "check_val_every_n_epoch=None",
+    "use the same max_steps and val_check_interval at all sites, with check_val_every_n_epoch=None",
 )
 
 

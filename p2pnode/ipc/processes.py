@@ -36,7 +36,7 @@ def child_environment() -> dict[str, str]:
     """Return this process's environment, extended so that a child imports the same packages."""
     origins = (
         spec.origin
-        for name in ("torch", "typer", "libp2p")
+        for name in ("torch", "typer", "trio")
         if (spec := find_spec(name)) is not None and spec.origin
     )
     directories = dict.fromkeys(

@@ -120,7 +120,7 @@ def show_invitation(answer: Mapping[str, Any]) -> None:
 def warn_of_reach(document: Mapping[str, Any]) -> None:
     """Show where an `invitation_document` works, unless it does so anywhere."""
     if document["warning"]:
-        is_ordinary = document["reach"] in (Reach.LOCAL, Reach.VPN)
+        is_ordinary = Reach(document["reach"]).is_private_network
         _notify_once(document["warning"] if is_ordinary else f"warning: {document['warning']}")
 
 

@@ -55,12 +55,13 @@ def check_whole_plan(last_plan: int, pace: Pace) -> None:
     removed = 1 - pace.plan / last_plan if last_plan else 0.0
     position = pace.first_step / pace.plan
     if position / 2 < removed <= position + WAIT_FRACTION:
-        message = with_hints(
+        raise ConfigError(
             f"the plan of {pace.plan:,} steps seems to be only what remains of {last_plan:,}",
             WHOLE_PLAN_HINT,
             "if it is the whole run, with larger batches or less data, start the script again",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="steps",
         )
-        raise ConfigError(message, code=ErrorCode.CONFLICTING_SETTINGS, subject="steps")
 
 
 def reached_step(members: Sequence[MemberProgress], plan: int) -> int:
@@ -74,13 +75,14 @@ def check_not_ahead(resume_step: int, *, reached: int, plan: int) -> None:
     # A healthy member is furthest beyond its updates while it waits for the check of its setup.
     if min(resume_step, plan) <= reached + WAIT_STEPS_MIN + WAIT_FRACTION * plan:
         return
-    message = with_hints(
+    raise ConfigError(
         f"the script resumes at step {resume_step:,}, but the members have the run's updates only "
         f"up to step {reached:,}",
         "if this checkpoint belongs to another attempt, start from an earlier one, or from none",
         FROM_CHECKPOINT_HINT,
+        code=ErrorCode.CONFLICTING_SETTINGS,
+        subject="resume_step",
     )
-    raise ConfigError(message, code=ErrorCode.CONFLICTING_SETTINGS, subject="resume_step")
 
 
 def check_epochs(run: Run, *, epoch_steps: int) -> None:
@@ -101,9 +103,10 @@ def check_epochs(run: Run, *, epoch_steps: int) -> None:
         else:
             write_atomically(path, str(epochs).encode())
     if epochs != before:
-        message = with_hints(
+        raise ConfigError(
             f"this member has planned {before:,} epochs in this run, but now {epochs:,}",
             WHOLE_PLAN_HINT,
             f"for another number of epochs: {START_OVER_HINT}",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="steps",
         )
-        raise ConfigError(message, code=ErrorCode.CONFLICTING_SETTINGS, subject="steps")

@@ -30,4 +30,4 @@ def _explain_bind_error(address: str, error: OSError) -> tuple[str, str]:
 def bind_error(address: str, error: OSError) -> ConfigError:
     """Return the error to raise for a listen address that could not be bound."""
     problem, remedy = _explain_bind_error(address, error)
-    return ConfigError(f"{problem}: {remedy}", code=ErrorCode.CANNOT_LISTEN, subject="listen")
+    return ConfigError(problem, remedy, code=ErrorCode.CANNOT_LISTEN, subject="listen")

@@ -77,6 +77,7 @@ class CoreDriver:
         errors: Number of unexpected exceptions.
         blobs_failure: Why peers' models can't be written, or None.
         refusals: Peers that persistently refuse a link.
+        has_raised_refusal: True once `check_not_refused` has raised its error.
         join_attempts: The dials that failed before this node was admitted.
         model_differences: For peers whose models compute another function, how they differ.
         merged_with: Authors of the last merge, whether or not it was kept.
@@ -96,6 +97,7 @@ class CoreDriver:
         self._identity_in_use_at = -math.inf
         self._warned_about_own_address = False
         self.refusals: dict[PeerId, RefusedLink] = {}
+        self.has_raised_refusal = False
         self.join_attempts = JoinAttempts()
         self.model_differences: dict[PeerId, str] = {}
         self._replaced: set[PeerId] = set()  # Members, each of which is reported once.
@@ -141,13 +143,13 @@ class CoreDriver:
         elapsed_s = now - self._identity_in_use_at
         return None if elapsed_s > IN_USE_S else round(elapsed_s, 3)
 
-    def refusal_error(self, kinds: Collection[RefusalKind] = FINAL_REFUSALS) -> ConfigError | None:
-        """Return the error for a start that a peer has refused in one of these ways, if any."""
+    def check_not_refused(self, kinds: Collection[RefusalKind] = FINAL_REFUSALS) -> None:
+        """Raise `ConfigError` if a link has failed in one of these ways."""
         for refusal in self.refusals.values():
             if refusal.kind in kinds:
                 line = describe_refusal(refusal.name, printable(refusal.reason))
-                return ConfigError(line, *refusal.hints, code=ErrorCode.JOIN_REFUSED)
-        return None
+                self.has_raised_refusal = True
+                raise ConfigError(line, *refusal.hints, code=ErrorCode.JOIN_REFUSED)
 
     def _track_report(self, report: fx.Report) -> None:
         match report:

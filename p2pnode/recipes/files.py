@@ -201,8 +201,12 @@ class Table:
     ) -> ConfigError:
         """Return the error for `describe_cells`."""
         problem = self.describe_cells(column, is_invalid, expected)
-        message = with_hints(problem, "correct the cell or leave it empty")
-        return ConfigError(message, code=ErrorCode.INVALID_TABLE, subject=column)
+        return ConfigError(
+            problem,
+            "correct the cell or leave it empty",
+            code=ErrorCode.INVALID_TABLE,
+            subject=column,
+        )
 
     def describe_guesses(self) -> list[str]:
         """Name the columns in which only other columns suggest that "1.020" means 1020."""

@@ -406,10 +406,11 @@ def describe(
     pooled = [_pool(column, sums, count, limit=limit) for column in given.columns]
     columns = tuple(column for column in pooled if column)
     if not columns:
-        message = with_hints(
-            f"no input column has {COUNT_MIN} usable values at any member", "add more rows"
+        raise ConfigError(
+            f"no input column has {COUNT_MIN} usable values at any member",
+            "add more rows",
+            code=ErrorCode.INVALID_TABLE,
         )
-        raise ConfigError(message, code=ErrorCode.INVALID_TABLE)
     training_rows = round((1 - VALIDATION_FRACTION) * count)
     return TableDescription(label, columns, min(max(training_rows, 1), ROWS_MAX))
 

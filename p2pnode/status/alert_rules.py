@@ -131,7 +131,7 @@ def _machine_alerts(status: NodeStatus) -> Iterator[Alert]:
         yield _alert(
             AlertCode.STORAGE_FAILING,
             Severity.ERROR,
-            f"{_STORAGE_NAMES[part]} can't be written ({failure})",
+            f"{_STORAGE_NAMES[part]} can't be written ({split_hints(failure)[0]})",
             "free disk space",
             "check the directory's permissions",
             subject=part.value,
@@ -207,8 +207,8 @@ def _mistake_alerts(status: NodeStatus) -> Iterator[Alert]:
         yield _alert(
             AlertCode.MEMBER_REFUSED,
             Severity.WARNING,
-            f"{member.name} was refused, because its {member.difference}",
-            f"have {member.name} correct that value and join again",
+            f"{quote(member.name)} was refused, because its {member.difference}",
+            f"have {quote(member.name)} correct that value and join again",
             f"if the run's value is the wrong one, correct it, and have all {NEW_RUN_HINT}",
             subject=member.id,
         )
@@ -273,12 +273,12 @@ def _plan_alerts(status: NodeStatus) -> Iterator[Alert]:
 def _absence_alerts(status: NodeStatus) -> Iterator[Alert]:
     refused = {member.id for member in status.refused_members}  # They have their own alert.
     for member in (each for each in status.absent_members if each.id not in refused):
-        restart = f"start {member.name} again"
+        restart = f"start {quote(member.name)} again"
         if member.may_be_replaced:
             yield _alert(
                 AlertCode.MEMBER_ABSENT,
                 Severity.INFO,
-                f"going on without {member.name}, which seems to have moved to a new machine",
+                f"going on without {quote(member.name)}, which seems to be on a new machine",
                 f"if it has not, {restart}",
                 subject=member.id,
             )
@@ -292,7 +292,7 @@ def _absence_alerts(status: NodeStatus) -> Iterator[Alert]:
         yield _alert(
             AlertCode.MEMBER_ABSENT,
             Severity.WARNING,
-            f"going on without {member.name}, so the model may forget its data",
+            f"going on without {quote(member.name)}, so the model may forget its data",
             *hints,
             subject=member.id,
         )
@@ -468,7 +468,7 @@ def _not_admitted_alert(status: NodeStatus, joining: JoinStatus) -> Alert:
     ]
     if refusals:  # A member was reached, so the network is not the problem.
         refusal = refusals[0]
-        problems.append(describe_refusal(refusal.name or refusal.peer_id, refusal.reason))
+        problems.append(describe_refusal(refusal.name, refusal.reason))
         hints = refusal.hints
     else:
         if joining.failed:
@@ -504,12 +504,10 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
             "if the data directory was copied, start one of them with a new data directory",
         )
     for refusal in status.refusals:
-        name = refusal.name or refusal.peer_id
-        problem = describe_refusal(name, refusal.reason)
-        hints = refusal.hints or ("check that both nodes have the same swarm, model and version",)
+        problem = describe_refusal(refusal.name, refusal.reason)
+        hints = refusal.hints
         if refusal.kind is RefusalKind.BANNED:
-            problem = f"{name} reports that this node is banned from the swarm"
-            hints = ("to return, ask for a new invitation, and join from a new data directory",)
+            problem = f"{refusal.name} reports that this node is banned from the swarm"
         if refusal.kind is RefusalKind.REPLACED:
             invite = command("invite", Path(status.data_dir))
             hints = (

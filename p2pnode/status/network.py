@@ -36,6 +36,11 @@ class Reach(StrEnum):
         """A number that is higher for a wider reach."""
         return list(Reach).index(self)
 
+    @property
+    def is_private_network(self) -> bool:
+        """True for a local network or a VPN, where an invitation's limit is no cause to warn."""
+        return self in (Reach.LOCAL, Reach.VPN)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinStatus:

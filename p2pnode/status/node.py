@@ -179,11 +179,11 @@ class Refusal:
     """The last failed attempt to link with a peer."""
 
     peer_id: str  # The peer's id.
+    name: str  # The peer's name, or the end of its id.
     kind: RefusalKind  # The cause, for programs.
     reason: str  # The cause, for people.
+    hints: tuple[str, ...]  # The things that a user can do about it.
     seconds_ago: float  # Time since the attempt.
-    hints: tuple[str, ...] = ()  # The things that a user can do about it.
-    name: str = ""  # The peer's name, or the end of its id.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE, NEW_RUN_HINT
 from p2pnode.storage.metadata import read_entries
 
@@ -39,6 +39,7 @@ def check_terms(own: GradientTerms | None, directory: Path, *, is_loop: bool) ->
     if own == run:
         return
     subject = "share_gradients"
+    further_hints = []
     if run is None:
         line = "this script passes share_gradients=True, but the run has begun without it"
         hint = "leave it out, or pass it at all sites, and let a member that trains start the run"
@@ -59,7 +60,7 @@ def check_terms(own: GradientTerms | None, directory: Path, *, is_loop: bool) ->
             "eval_steps in all Trainers"
         )
         if own.steps > run.steps:
-            hint = with_hints(hint, f"if this site is the largest, let all plan {own.steps} steps")
+            further_hints.append(f"if this site is the largest, let all plan {own.steps} steps")
     else:
         subject = "max_grad_norm"
         line = (
@@ -69,6 +70,7 @@ def check_terms(own: GradientTerms | None, directory: Path, *, is_loop: bool) ->
     raise ConfigError(
         line,
         hint,
+        *further_hints,
         f"to train differently, {NEW_RUN_HINT}",
         code=ErrorCode.CONFLICTING_SETTINGS,
         subject=subject,

@@ -52,9 +52,11 @@ def restrict_directory(directory: Path, *, is_dedicated: bool) -> None:
     for entry in directory.iterdir():
         if entry.lstat().st_uid not in (0, info.st_uid, os.geteuid()):
             message = with_hints(
-                f"{problem}, and {entry.name} in it belongs to one of them", "remove that file"
+                f"{problem}, and {entry.name} in it belongs to one of them",
+                "remove that file",
+                "choose another data directory",
             )
-            raise _insecure(directory, f"{message}, or choose another data directory")
+            raise _insecure(directory, message)
     if _restrict(directory):
         return
     if info.st_uid != os.geteuid():

@@ -33,6 +33,12 @@ REFUSALS = {  # The default text that a refused peer receives.
     CloseReason.OTHER_SCHEMA: "your model differs",
     CloseReason.OTHER_VERSION: f"you speak another version of the protocol, this is {VERSION}",
 }
+_HINTS_BY_FAREWELL = {
+    BANNED_TEXT: ("to return, ask for a new invitation, and join from a new data directory",),
+    REMOVED_TEXT: ("ask the swarm's creator for a new invitation",),
+    UNINVITED_TEXT: ("ask the swarm's creator for a new invitation",),
+}
+_DEFAULT_HINTS = ("check that both nodes have the same swarm, model and version",)
 _NAME_PREFIX = "I am "  # Of the first `Bye` to a peer of another version.
 
 
@@ -159,9 +165,7 @@ class Handshake:
             # The wire format has no separate code for a ban, only this fixed text.
             kind = ReportKind.BANNED if bye.text == BANNED_TEXT else ReportKind.REFUSED
             text = f"it has refused this node: {quote(bye.text)}"
-            needs_invitation = bye.text in (REMOVED_TEXT, UNINVITED_TEXT)
-            hints = ("ask the swarm's creator for a new invitation",) if needs_invitation else ()
-            mismatch = Mismatch(text, hints)
+            mismatch = Mismatch(text, _HINTS_BY_FAREWELL.get(bye.text, ()))
             self._report_refusal(link, mismatch, turn, kind=kind)
         turn.add(Hangup(link.peer, f"the peer closed the link: {bye.text}"))
 
@@ -223,5 +227,5 @@ class Handshake:
         self, link: Link, mismatch: Mismatch, turn: Turn, *, kind: ReportKind = ReportKind.REFUSED
     ) -> None:
         link.handshake.refusal_reported = True
-        text, hints = mismatch
-        turn.add(Report(kind, link.peer, text, hints=hints, peer_name=link.handshake.name))
+        hints = mismatch.hints or _DEFAULT_HINTS
+        turn.add(Report(kind, link.peer, mismatch.text, hints=hints, peer_name=link.handshake.name))

@@ -10,8 +10,11 @@ _WORD = re.compile(r"[\w./:-]+(\([\w.-]*\))?")  # A name, a shape, an address, o
 
 
 def quote(text: str) -> str:
-    """Return a single word unchanged, and any other text as a Python string literal."""
-    return text if _WORD.fullmatch(text) else repr(text)
+    """Return a single word unchanged, and any other text as a Python string literal.
+
+    Backticks are escaped, because in a hint they mark a command that the user should run.
+    """
+    return text if _WORD.fullmatch(text) else repr(text).replace("`", r"\x60")
 
 
 def list_names(names: Sequence[str]) -> str:

@@ -79,7 +79,7 @@ def test_status_loads_no_other_command_and_no_part_of_a_node(tmp_path: Path) -> 
     assert done.returncode == render.ExitStatus.NOT_RUNNING
     assert "p2pnode.cli.node.status_view" in done.stderr
     assert not re.findall(
-        r"\| +(p2pnode\.(?:network\.(?!status)|node|cli\.dashboard)\S*|numpy|multiaddr|rich)$",
+        r"\| +(p2pnode\.(?:network\.(?!status)|node|cli\.dashboard|_bundled)\S*|numpy|rich)$",
         done.stderr,
         re.M,
     )
@@ -93,7 +93,14 @@ def test_help_is_cheap() -> None:
     assert "demo" in done.stdout
     loaded = re.findall(r"^import time: .*\| +([\w.]+)$", done.stderr, flags=re.MULTILINE)
     assert "p2pnode.cli.commands" in loaded
-    heavy = {"torch", "libp2p", "trio", "sklearn", "numpy", "sqlite3"}.intersection(loaded)
+    heavy = {
+        "torch",
+        "p2pnode._bundled.libp2p",
+        "trio",
+        "sklearn",
+        "numpy",
+        "sqlite3",
+    }.intersection(loaded)
     assert not heavy, (
         "import them inside the functions that need them (tests/project/test_house_rules.py)"
     )

@@ -179,13 +179,14 @@ def check_spending_is_known(
     is_member = any(run.state is RunState.SHARED for run in read_runs(data_dir))
     if private.is_remaining or recorded >= (1 if is_member else RECORDED_SHARE_MIN * resume_step):
         return
-    message = with_hints(
+    raise ConfigError(
         f"the script resumes at step {resume_step:,}, but {data_dir} has a record of the spent "
         f"privacy budget for only {recorded:,} steps",
         f"copy {BUDGET_FILE} from the old data directory into it",
         'state what is left, as in config={"private": {"epsilon": 2, "is_remaining": True}}',
+        code=ErrorCode.PRIVACY_CHANGED,
+        subject="private",
     )
-    raise ConfigError(message, code=ErrorCode.PRIVACY_CHANGED, subject="private")
 
 
 def _recorded_steps(counter: StepCounter, private: Private, data_dir: Path) -> History:

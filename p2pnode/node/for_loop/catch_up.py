@@ -21,7 +21,7 @@ from p2pnode.node.startup.patience import (
     describe_download,
     describe_missing,
 )
-from p2pnode.node.startup.run_entry import RunEntry, check_not_refused
+from p2pnode.node.startup.run_entry import RunEntry
 from p2pnode.protocols.api.events import Activity, ActivityChanged
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.membership.run_choice import is_on_the_way
@@ -113,7 +113,7 @@ class CatchUp:
     def _check_run_is_open(self, core: CoreStatus) -> None:
         if not self._needs_peer or core.peers or core.connecting_count:
             return
-        check_not_refused(self._driver)
+        self._driver.check_not_refused()
         if any(self._entry.notice.run in each.notice.finished for each in core.visitors):
             raise ConfigError(
                 "the other members finished the run while this member was joining it",
@@ -131,7 +131,8 @@ class CatchUp:
                 code=ErrorCode.JOIN_TIMED_OUT,
             )
         if not core.active_count:
-            reasons = (refusal.reason for refusal in self._driver.refusals.values())
+            refusals = self._driver.refusals.values()
+            reasons = (with_hints(each.reason, *each.hints) for each in refusals)
             activity = f"waiting for a member of the run: {next(reasons, 'none is connected')}"
         elif outstanding := ledger.missing + ledger.pending:
             activity = f"downloading the run's updates: {outstanding:,} entries left"

@@ -228,9 +228,8 @@ class LoopNode(Node):
                 self._setup_checked.set()
 
     def _on_alert(self, alert: Alert) -> None:
-        is_joining = bool(self.config.join) and not self._expects_peers
-        if alert.code is AlertCode.LINK_REFUSED and is_joining and self._driver.refusal_error():
-            return  # `join` raises it.
+        if alert.code is AlertCode.LINK_REFUSED and self._driver.has_raised_refusal:
+            return  # The script gets it as an error.
         self.reporter.on_alert(alert, expects_peers=self._expects_peers)
 
     def _check_alerts(self) -> None:

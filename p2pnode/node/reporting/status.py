@@ -33,7 +33,7 @@ from p2pnode.protocols.records.presence import MemberReport
 from p2pnode.protocols.records.setup_mode import SetupStatus
 from p2pnode.protocols.rounds.planned.status import ProgressStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
-from p2pnode.protocols.wire.identity import PeerId, peer_text
+from p2pnode.protocols.wire.identity import PeerId, display_name, peer_text
 from p2pnode.protocols.wire.limits import NEIGHBORS_MAX
 from p2pnode.protocols.wire.messages import CIRCUIT, RunNotice
 from p2pnode.status.alert_rules import derive_alerts
@@ -284,7 +284,7 @@ def _members(
     return tuple(
         MemberStatus(
             id=peer_text(member.peer),
-            name=member.name or peer_text(member.peer)[-SHORT_ID_LENGTH:],
+            name=display_name(member.name, member.peer),
             age=member.age,
             metric=member.metric,
             value=_rounded(member.value),
@@ -409,7 +409,7 @@ def roster_rows(parts: Components, core: CoreStatus) -> list[dict[str, Any]]:
 def member_name(core: CoreStatus, peer: PeerId) -> str:
     """Return the name that a member has chosen, or else the end of its id."""
     names = {member.peer: member.name for member in reports_of(core)}
-    return names.get(peer) or peer_text(peer)[-SHORT_ID_LENGTH:]
+    return display_name(names.get(peer, ""), peer)
 
 
 @cache

@@ -45,10 +45,8 @@ class Patience:
         self._next_notice_at = time.monotonic() + NOTICE_INTERVAL_S
         self._notice = ""
 
-    def check(
-        self, activity: str, progress: tuple[float, ...] = (), hints: Iterable[str] = ()
-    ) -> None:
-        """Report `activity` if it is news. `progress` rises with everything that arrives.
+    def check(self, activity: str, progress: tuple[float, ...] = ()) -> None:
+        """Report `activity` and its hints if it is news. `progress` rises with all that arrives.
 
         Raises:
             ConfigError: The time is up.
@@ -57,12 +55,12 @@ class Patience:
         if progress > self._progress:
             self._progress = progress
             self._deadline = now + self._timeout_s
-        activity, own_hints = split_hints(activity)
+        activity, hints = split_hints(activity)
         activity = printable(activity)
         if now > self._deadline:
             raise ConfigError(
                 f"could not join after {self._timeout_s:g} s without progress while {activity}",
-                *map(printable, own_hints or ["check that the other members are running"]),
+                *map(printable, hints or ["check that the other members are running"]),
                 "raise timeout_s",
                 code=ErrorCode.JOIN_TIMED_OUT,
                 subject="timeout_s",
@@ -72,7 +70,7 @@ class Patience:
             limit = f" (gives up after {self._timeout_s:g} s without progress)"
             self._notify(
                 activity + limit if states_limit else activity,
-                *map(printable, (*own_hints, *hints)),
+                *map(printable, hints),
             )
             self._notice = activity
             self._next_notice_at = now + NOTICE_INTERVAL_S

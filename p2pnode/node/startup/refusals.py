@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.node.startup.start_rules import Refuse, Stated
 from p2pnode.storage.directory import NEW_RUN_HINT
 from p2pnode.storage.runs import FROM_CHECKPOINT_HINT, Run
@@ -15,20 +15,22 @@ TRAIN_TASK_ON_HINT = f"to train on, export its model, load that in your task, an
 def explain(refusal: Refuse, run: Run | None, stated: Stated, data_dir: Path) -> ConfigError:
     """Return the error for a refusal. `run` is the stored run of the stated name."""
     if refusal is Refuse.NO_RUN_TO_SERVE:
-        message = with_hints(
+        return ConfigError(
             f"serve is set, but {data_dir} has no finished run of this model and name to serve",
             "leave out serve, or pass on the model with `p2pnode export`",
+            code=ErrorCode.NO_RUN_TO_RESUME,
+            subject="serve",
         )
-        return ConfigError(message, code=ErrorCode.NO_RUN_TO_RESUME, subject="serve")
     if refusal is Refuse.NO_RUN_TO_RESUME:
-        message = with_hints(
+        return ConfigError(
             f"the script resumes at step {stated.resume_step:,}, but neither {data_dir} nor a "
             "member that is online has its run",
             "pass the data_dir, the run and the model of its last start",
             "on a new machine, pass an invitation from a member that is still in the run",
             FROM_CHECKPOINT_HINT,
+            code=ErrorCode.NO_RUN_TO_RESUME,
+            subject="resume_step",
         )
-        return ConfigError(message, code=ErrorCode.NO_RUN_TO_RESUME, subject="resume_step")
     assert run is not None, "only a stored run has a plan"
     change = f"has planned {run.plan:,} steps in the run '{run.label}', but now {stated.plan:,}"
     if refusal is Refuse.PLAN_CHANGED_AFTER_END:
@@ -37,8 +39,7 @@ def explain(refusal: Refuse, run: Run | None, stated: Stated, data_dir: Path) ->
     else:
         line = f"this member {change}, so the step of its checkpoint is ambiguous"
         hints = _hints_for_plan(run, stated)
-    message = with_hints(line, *hints)
-    return ConfigError(message, code=ErrorCode.CONFLICTING_SETTINGS, subject="steps")
+    return ConfigError(line, *hints, code=ErrorCode.CONFLICTING_SETTINGS, subject="steps")
 
 
 def has_ended(run: Run) -> ConfigError:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from p2pnode.config.config import Config, command
-from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.errors import ConfigError, ErrorCode, split_hints, with_hints
 from p2pnode.ipc.messages import FitsRun, PrepareRun, Ready
 from p2pnode.network.access.joining import explain_refusal
 from p2pnode.network.access.policy import Access, OpenAccess
@@ -348,43 +348,42 @@ class RunEntry:
             if isinstance(decision, Resume | Begin | Join):
                 self._driver.join_attempts.proceed = None  # It is too late for that.
                 return decision
-            if lines := self._describe_wait(decision, access, core):
-                activity, *hints = lines
+            if message := self._describe_wait(decision, access, core):
                 proceed = self._decline_to_start_over if decision is Wait.RETURN else None
-                self._driver.join_attempts.record_wait(access, activity, proceed)
-                patience.check(activity, hints=hints)
+                self._driver.join_attempts.record_wait(access, split_hints(message)[0], proceed)
+                patience.check(message)
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _describe_wait(self, wait: Follow | Wait, access: Access, core: CoreStatus) -> list[str]:
-        """Return a line and its hints, if any. Raises `ConfigError` if waiting cannot help."""
+    def _describe_wait(self, wait: Follow | Wait, access: Access, core: CoreStatus) -> str:
+        """Return a line with its hints, if any. Raises `ConfigError` if waiting cannot help."""
         match wait:
             case Follow(leader):
-                return [f"waiting for {leader.name} to start the run"]
+                return f"waiting for {leader.name} to start the run"
             case Wait.ADMISSION:
-                return [f"waiting for a member of the swarm: {self._find_obstacle(access)}"]
+                return f"waiting for a member of the swarm: {self._find_obstacle(access)}"
             case Wait.CREATOR:
-                check_not_refused(self._driver)
-                return ["waiting for the swarm's creator to start the run"]
+                self._driver.check_not_refused()
+                return "waiting for the swarm's creator to start the run"
             case Wait.PARTNER:
-                self._check_not_banned()
-                return [self._describe_wait_for_partner(core)]
+                self._driver.check_not_refused({RefusalKind.BANNED})
+                return self._describe_wait_for_partner(core)
             case Wait.RETURN:
-                self._check_not_banned()
+                self._driver.check_not_refused({RefusalKind.BANNED})
                 return self._describe_wait_for_return(core)
             case Wait.REPORTS:
-                return []
+                return ""
 
-    def _describe_wait_for_return(self, core: CoreStatus) -> list[str]:
+    def _describe_wait_for_return(self, core: CoreStatus) -> str:
         choosing = (each for each in core.visitors if each.notice.stage is RunStage.CHOOSING)
         here = [each.name for each in choosing if may_meet(self.notice, each)]
         others = f"members other than {list_names(here)}" if here else "other members"
         proceed = command("proceed", self._config.data_dir)
-        return [
+        return with_hints(
             f"waiting for the interrupted run's {others}",
             "start the scripts at the other sites (the run starts over if all begin at step 0)",
             *([] if core.visitors else [GET_FINAL_MODEL]),
             f"to continue from its old weights instead, run {proceed}",
-        ]
+        )
 
     def _describe_wait_for_partner(self, core: CoreStatus) -> str:
         text = describe_missing(self.notice, core.visitors, 1, self.request.min_members)
@@ -405,13 +404,9 @@ class RunEntry:
         is_dialing = core.connecting_count or core.greeting_count
         return waited_s > (CONNECT_S_MAX if is_dialing else minimum_s)
 
-    def _check_not_banned(self) -> None:
-        if error := self._driver.refusal_error({RefusalKind.BANNED}):
-            raise error
-
     def _find_obstacle(self, access: Access) -> str:
         """Return why no member is connected. Raises `ConfigError` if waiting cannot help."""
-        check_not_refused(self._driver)
+        self._driver.check_not_refused()
         for peer, refusal in self._driver.refusals.items():
             if refusal.kind is RefusalKind.NOT_ADMITTED:
                 cause, hint = explain_refusal(access)
@@ -734,12 +729,6 @@ class RunEntry:
         with suppress(OSError):  # The next start tries again.
             for run in await self._disk.run(partial(archive_old_runs, self._config.data_dir)):
                 log.info("dropped the ledger of the run '%s'; its final model stays", run.label)
-
-
-def check_not_refused(driver: CoreDriver) -> None:
-    """Raise `ConfigError` if settings or versions differ, because waiting does not help then."""
-    if error := driver.refusal_error():
-        raise error
 
 
 def _kind_of(config: Config) -> RunKind:

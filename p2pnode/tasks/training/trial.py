@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.forward import call_model, evaluating
 from p2pnode.learning.random_state import keeping_random_state
@@ -112,8 +112,12 @@ def _try_step(name: str, local: LocalSteps) -> tuple[float, float]:
 
 
 def _untrainable(name: str, reason: str) -> ConfigError:
-    message = with_hints(f"task '{name}' can't be trained: {reason}", "fix the task")
-    return ConfigError(message, code=ErrorCode.TRIAL_FAILED, subject="task")
+    return ConfigError(
+        f"task '{name}' can't be trained: {reason}",
+        "fix the task",
+        code=ErrorCode.TRIAL_FAILED,
+        subject="task",
+    )
 
 
 def try_evaluation(

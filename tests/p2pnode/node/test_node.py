@@ -267,9 +267,9 @@ async def test_warns_about_own_identity_at_another_address(
     """
     async with make("a") as node:
         await node.join(node.addresses[0])
-        assert "data directory was copied" not in caplog.text
+        assert "own peer id" not in caplog.text
         await node.join(f"/ip4/192.0.2.1/tcp/4001/p2p/{node.peer_id}")
-        assert "data directory was copied" in caplog.text
+        assert "own peer id" in caplog.text
 
 
 async def test_records_evaluations_and_merges_in_history_and_log(

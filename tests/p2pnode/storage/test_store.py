@@ -268,10 +268,7 @@ def test_warns_about_file_system_without_locks(
 
     monkeypatch.setattr("fcntl.flock", flock)
     Store(directory).close()
-    assert (
-        "has no locks (Function not implemented); run one node only in this directory"
-        in caplog.text
-    )
+    assert "has no locks" in caplog.text
     with (
         socket.socket(socket.AF_UNIX) as running,
         socket_address(directory, SOCKET_FILE) as address,

@@ -2,8 +2,8 @@
 
 Members always have Ed25519 keys, and inbound handshakes accept no others (fix 14 in `host.py`). An
 RSA key is parsed only if this node dialed its hash, and only if it is small. py-libp2p's own RSA
-support is not used, because it has no bound on the cost of parsing. It is also left out of the copy
-of py-libp2p in p2pnode's wheel (deploy/bundle/bundling.py).
+support is not used, because it has no bound on the cost of parsing. It is also left out of the
+bundled copy of py-libp2p (deploy/bundle/bundling.py).
 
 See the libp2p specifications noise and peer-ids.
 """
