@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import logging
 import sys
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -169,6 +170,13 @@ _NEED_POSIX = (
     "AccessAdmin",
     "NodeReport",
 )
+
+if find_spec("p2pnode._bundled") is None:
+    raise ImportError(
+        f"the sources in {__path__[0]} have not been installed\n"
+        "  hint: run `pip install -e .` in that clone\n"
+        "  hint: to use a p2pnode that is installed already, run your program outside of the clone"
+    )
 
 # Log nothing unless the application configures logging.
 logging.getLogger("p2pnode").addHandler(logging.NullHandler())

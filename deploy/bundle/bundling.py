@@ -6,8 +6,8 @@ a compiler. The approach follows `vendoring`, the tool that bundles pip's own de
 
 The backend installs the packages in `BUNDLED` into `p2pnode/_bundled`, trims them, and rewrites
 their imports. For a wheel or an sdist, it does that in a temporary copy of the project, so the
-sdist builds with hatchling alone. An editable install writes the same bundle into the repository,
-where git ignores it.
+sdist builds with hatchling alone. Every build also leaves the bundle in the repository, where git
+ignores it, because a script in the repository's root imports the sources.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import sys
 import tempfile
 import tomllib
 from collections.abc import Iterator
-from contextlib import chdir, contextmanager
+from contextlib import chdir, contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -229,6 +229,9 @@ def with_absolute_links(markdown: str, repository: str) -> str:
 def _in_staged_project() -> Iterator[None]:
     with tempfile.TemporaryDirectory() as directory:
         stage(Path.cwd(), Path(directory))
+        bundle = Path(*BUNDLE_PACKAGE.split("."))
+        with suppress(OSError):  # The repository has a bundle already, or is read-only.
+            shutil.copytree(directory / bundle, bundle)
         with chdir(directory):
             yield
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import json
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -141,3 +142,11 @@ def test_error_on_windows_recommends_wsl(imports: str, usage: str) -> None:
     result = subprocess.run(command, env=environment(), capture_output=True, text=True, check=False)
     assert result.returncode != 0
     assert "WSL 2" in result.stderr
+
+
+def test_sources_that_were_never_installed_explain_that(tmp_path: Path) -> None:
+    (tmp_path / "p2pnode").mkdir()
+    shutil.copy(ROOT / "p2pnode" / "__init__.py", tmp_path / "p2pnode")
+    command = [sys.executable, "-c", "import p2pnode"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert "pip install -e ." in done.stderr
