@@ -19,7 +19,7 @@ import typer
 from p2pnode.cli.node import status_view
 from p2pnode.cli.options import AsJson, ConfigFile, DataDir, node_directory
 from p2pnode.cli.render import Document, ExitStatus, Screen, counted, table
-from p2pnode.config.config import check_peer
+from p2pnode.config.config import check_peer, command
 from p2pnode.config.invitation import USES, date
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning, with_hints
@@ -85,10 +85,14 @@ def status(
 
 
 def _list_runs(screen: Screen, directory: Path) -> None:
-    from p2pnode.storage.runs import read_runs  # A running node's status needs none of its imports.
+    # A running node's status needs none of that module's imports.
+    from p2pnode.storage.runs import RunState, read_runs
 
     if runs := read_runs(directory):
         screen.show_table(status_view.RUN_COLUMNS, status_view.run_rows(runs))
+        if any(run.state is RunState.FINISHED for run in runs):
+            export = command("export model.safetensors", directory)
+            screen.message(f"to write a finished run's model, run {export}")
 
 
 def _watch(screen: Screen, directory: Path, *, swarm: bool, verbose: bool) -> None:

@@ -181,4 +181,5 @@ def _describe(label: str, statistics: Statistics) -> str:
 def _describe_array(array: NamedSum) -> str:
     if (size := math.prod(array.shape)) > SHOWN_VALUES_MAX:
         return f"{array.name} ({size:,} numbers)"
-    return f"{array.name} = {' '.join(f'{value:.6g}' for value in array.values)}"
+    values = ", ".join(f"{value:.6g}" for value in array.values)
+    return f"{array.name} = {values if size == 1 else f'({values})'}"

@@ -40,7 +40,7 @@ _NO_RESULT = MeanReturned(values=(), callers=1, is_unanimous=True, unmatched=())
 _COPY_BEST = "if the script saves its best weights now, copy that file from another member"
 RESULT_REPEATED = with_hints(
     "mean() returns what the members got at this step before, but the model may have other weights",
-    "restore the script's best score after a restart, so that no repeated epoch replaces its file",
+    "ignore this if the script restores its best score after a restart, or saves nothing now",
     _COPY_BEST,
 )
 RESULT_UNKNOWN = with_hints(

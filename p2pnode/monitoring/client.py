@@ -90,7 +90,8 @@ def _explain_no_answer(directory: Path) -> str:
             return with_hints(
                 f"no node runs in {directory}, but a node runs in {nearby}", f"pass `{option}`"
             )
-    return with_hints(f"no node runs in {directory}", *suggest_start(directory))
+    line = f"no node runs in {directory}{'' if directory.exists() else ', which does not exist'}"
+    return with_hints(line, *suggest_start(directory))
 
 
 def ask(directory: Path, request: dict[str, Any], timeout: float = 10.0) -> dict[str, Any]:

@@ -125,6 +125,14 @@ def unusable_directory(directory: Path, error: OSError) -> ConfigError:
     )
 
 
+def _hide_secrets_from_git(directory: Path) -> None:
+    """A data directory often lies in a repository."""
+    path = directory / ".gitignore"
+    with contextlib.suppress(OSError):  # The user's own file stays.
+        path.touch(mode=0o600, exist_ok=False)
+        path.write_text("".join(f"/{name}\n" for name in SECRET_FILES), "utf-8")
+
+
 def load_seed(directory: Path) -> bytes:
     """Return the node's 32-byte Ed25519 seed, and generate it on first use.
 
@@ -136,6 +144,7 @@ def load_seed(directory: Path) -> bytes:
         if not path.exists():
             write_seed(path, secrets.token_bytes(KEY_BYTES))
             restrict_secrets([path])
+            _hide_secrets_from_git(directory)
         data = path.read_bytes()
     except OSError as error:
         raise unusable_directory(directory, error) from None

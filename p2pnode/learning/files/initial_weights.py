@@ -90,7 +90,7 @@ def _describe_shared_mismatch(file: CheckpointFile, schema: Schema) -> str:
     if missing := theirs.keys() - ours.keys():
         differences.append(f"yours lacks {list_names(missing)}")
     if extra := ours.keys() - theirs.keys():
-        differences.append(f"only yours shares {list_names(extra)}")
+        differences.append(f"the run's lacks {list_names(extra)}")
     if unequal := sorted(
         name for name in ours.keys() & theirs.keys() if ours[name] != theirs[name]
     ):

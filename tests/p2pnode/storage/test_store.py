@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+import shutil
 import socket
 import sqlite3
 import stat
@@ -309,3 +310,13 @@ def test_rejects_file_system_without_permissions(
     with raises(ErrorCode.INSECURE_PERMISSIONS) as caught:
         Store(directory)
     assert "file system" in str(caught.value)
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_git_does_not_stage_the_key(tmp_path: Path) -> None:
+    Store(tmp_path / "node").close()
+    git = ["git", "-C", str(tmp_path)]
+    subprocess.run([*git, "init", "--quiet"], check=True, capture_output=True)
+    untracked = subprocess.check_output([*git, "ls-files", "--others", "--exclude-standard"])
+    assert b"state.db" in untracked
+    assert b".key" not in untracked
