@@ -85,12 +85,11 @@ def status(
 
 
 def _list_runs(screen: Screen, directory: Path) -> None:
-    # A running node's status needs none of that module's imports.
-    from p2pnode.storage.runs import RunState, read_runs
+    from p2pnode.storage.runs import read_runs  # A running node's status needs none of its imports.
 
     if runs := read_runs(directory):
         screen.show_table(status_view.RUN_COLUMNS, status_view.run_rows(runs))
-        if any(run.state is RunState.FINISHED for run in runs):
+        if any(run.is_finished for run in runs):
             export = command("export model.safetensors", directory)
             screen.message(f"to write a finished run's model, run {export}")
 

@@ -57,6 +57,7 @@ def test_the_creator_ends_an_open_ended_run_for_all_even_if_one_is_paused(daemon
 
     assert command("finish", "--data-dir", ann.directory).returncode == 0
     final = one_exported_model(ann, *guests)
+    assert "p2pnode export" in command("status", "--data-dir", ann.directory).stderr
     torch.testing.assert_close(one_exported_model(daemon("ann")), final, rtol=0, atol=0)
 
 
