@@ -92,7 +92,14 @@ class Device(Member):
         steps = self.model.local.steps
         if self.sensor.has_stream or steps > self._evaluated_step:
             self._evaluated_step = steps
-            reading = Reading(loss=self._loss(), samples=VALIDATION_SAMPLES, steps=steps)
+            reading = Reading(
+                loss=self._loss(),
+                samples=VALIDATION_SAMPLES,
+                steps=steps,
+                added=self._ticks * sum(ARRIVALS),
+                stored=TRAINING_SAMPLES + VALIDATION_SAMPLES,
+                members=len(self.swarm.running),
+            )
             bursts.record(reading, self.swarm.now)
         is_satisfied = not (bursts.is_training or self.sensor.is_tireless)
         activity = ev.Activity.SATISFIED if is_satisfied else ev.Activity.TRAINING

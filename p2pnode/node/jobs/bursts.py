@@ -7,6 +7,9 @@ higher test loss, or a much fuller buffer.
 
 A satisfied node still trains during the bursts of its peers; see `protocols.waking`. Those rounds
 train on its own samples too, so they restart the timer of its rest.
+
+New samples change a test loss by chance, and one member's burst wakes all. So the more members a
+swarm has, the larger a change must be. A fleet then has about as many false alarms as one device.
 """
 
 from __future__ import annotations
@@ -38,11 +41,22 @@ class Reading:
         loss: The mean test loss, which is finite.
         samples: The number of test samples.
         steps: The local steps so far.
+        added: The samples that were ever added to its buffer, if it has one.
+        stored: The samples in that buffer.
+        members: The members of its swarm, if it has a buffer.
     """
 
     loss: float
     samples: int
     steps: int
+    added: int = 0
+    stored: int = 0
+    members: int = 1
+
+    @property
+    def chance(self) -> float:
+        """About the largest deviation among the members' losses, in standard errors."""
+        return math.sqrt(2 * math.log(max(1, self.members)))
 
 
 class BurstSchedule:
@@ -104,7 +118,7 @@ class BurstSchedule:
         self.has_news = has_grown or (is_clear and reading.loss > reference.loss)
         if not self.is_training:
             return
-        min_delta = min(MIN_DELTA_MAX, MIN_DELTA_FRACTION * self._highest_loss)
+        min_delta = self._min_delta(reading, reference)
         if not self._plateau.update(loss=reading.loss, steps=reading.steps, min_delta=min_delta):
             has_changed = is_clear and self._differs(reading, self._last_end or reference)
             # By the clock, because slower members have trained for all that time.
@@ -117,13 +131,20 @@ class BurstSchedule:
         self._reference = reading
         self._last_end = reading
 
+    def _min_delta(self, reading: Reading, start: Reading) -> float:
+        """Return the decrease of the loss that counts in a burst that began at `start`."""
+        replaced = min(1.0, (reading.added - start.added) / max(1, reading.stored))
+        by_chance = reading.chance * self._standard_error(reading) * math.sqrt(replaced)
+        return max(by_chance, min(MIN_DELTA_MAX, MIN_DELTA_FRACTION * self._highest_loss))
+
     def _is_far_worse(self, reading: Reading) -> bool:
         earlier = self._reference or reading
         has_risen = reading.loss - earlier.loss > (FAR_WORSE_FACTOR - 1) * abs(earlier.loss)
         return has_risen and self._differs(reading, earlier)
 
     def _differs(self, reading: Reading, earlier: Reading) -> bool:
-        return abs(reading.loss - earlier.loss) > STANDARD_ERRORS * self._standard_error(earlier)
+        errors = math.hypot(STANDARD_ERRORS, reading.chance)
+        return abs(reading.loss - earlier.loss) > errors * self._standard_error(earlier)
 
     def _standard_error(self, reading: Reading) -> float:
         """Assume that the loss stems from a few samples, on which the model is as bad as ever."""

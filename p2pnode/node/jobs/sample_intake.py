@@ -42,6 +42,7 @@ class SampleIntake:
         ready: The trainer's startup report, which has a buffer.
         trainer: The started trainer.
         jobs: Its queue.
+        members: Returns the number of the swarm's members.
 
     Attributes:
         state: WORKING, IDLE or NO_SAMPLES.
@@ -51,11 +52,18 @@ class SampleIntake:
     """
 
     def __init__(
-        self, directory: Path, ready: Ready, *, trainer: TrainerClient, jobs: JobQueue
+        self,
+        directory: Path,
+        ready: Ready,
+        *,
+        trainer: TrainerClient,
+        jobs: JobQueue,
+        members: Callable[[], int],
     ) -> None:
         assert ready.buffer is not None, "the task has a buffer"
         self._trainer = trainer
         self._jobs = jobs
+        self._members = members
         self._loop = asyncio.get_running_loop()
         self.writer = SampleWriter(directory / SAMPLES_FILE, ready.buffer)
         self.state = TrainerState.WORKING if ready.samples else TrainerState.NO_SAMPLES
@@ -139,7 +147,14 @@ class SampleIntake:
             started, interval_s=0.0, time_share=EVALUATION_TIME_SHARE_MAX, duration_s=result.seconds
         )
         if math.isfinite(result.test_loss):
-            reading = Reading(loss=result.test_loss, samples=result.samples, steps=steps)
+            reading = Reading(
+                loss=result.test_loss,
+                samples=result.samples,
+                steps=steps,
+                added=added,
+                stored=self.stored,
+                members=self._members(),
+            )
             self._bursts.record(reading, time.monotonic())
 
     @property

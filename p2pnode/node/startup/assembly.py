@@ -443,7 +443,13 @@ class NodeBuilder:
         self._stack.push_async_callback(history.write)
         intake = None
         if ready.buffer is not None:
-            intake = SampleIntake(config.data_dir, ready, trainer=services.trainer, jobs=jobs)
+            intake = SampleIntake(
+                config.data_dir,
+                ready,
+                trainer=services.trainer,
+                jobs=jobs,
+                members=lambda: len(member.access.roster.members),
+            )
             self._stack.push_async_callback(asyncio.to_thread, intake.writer.close)
         elif may_be_satisfied(config, ready):
             jobs.evaluator.plateau_watch = PlateauWatch(config, ready, jobs.shared_steps)

@@ -109,7 +109,12 @@ class MemberSwarm(Swarm):
             task = member.task
             with member.model.host.holding(member.model.learner.shared_weights()):
                 loss, _ = evaluate_module(task, task.model, Samples(task.test_data, CPU))
-            reading = Reading(loss=loss, samples=VALIDATION_SAMPLES, steps=member.model.local.steps)
+            reading = Reading(
+                loss=loss,
+                samples=VALIDATION_SAMPLES,
+                steps=member.model.local.steps,
+                members=len(self.running),
+            )
             bursts.record(reading, self.now)
         activity = ev.Activity.TRAINING if bursts.is_training else ev.Activity.SATISFIED
         self.post(number, ev.ActivityChanged(activity))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -92,3 +93,26 @@ def test_a_far_higher_loss_is_news_even_after_steps_for_a_peer(loss: float, is_n
     schedule = rested_schedule()
     schedule.record(Reading(loss=loss, samples=SAMPLES, steps=1030), 11)
     assert schedule.wants_samples(11) is is_news
+
+
+@pytest.mark.parametrize(
+    ("members", "added", "goes_on"), [(1, SAMPLES, True), (50, 0, True), (50, SAMPLES, False)]
+)
+def test_a_fall_that_new_samples_explain_does_not_prolong_a_fleets_burst(
+    members: int, added: int, goes_on: bool
+) -> None:
+    """The fall is about one and a half standard errors."""
+    schedule = BurstSchedule()
+    start = Reading(loss=0.25, samples=SAMPLES, steps=0, stored=SAMPLES, members=members)
+    schedule.record(start, 0)
+    schedule.record(replace(start, loss=0.22, steps=1000, added=added), 10)
+    assert schedule.is_training is goes_on
+
+
+@pytest.mark.parametrize(
+    ("members", "loss", "is_news"), [(1, 0.14, True), (50, 0.14, False), (50, 0.17, True)]
+)
+def test_news_must_be_clearer_in_a_larger_fleet(members: int, loss: float, is_news: bool) -> None:
+    schedule = rested_schedule()
+    schedule.record(Reading(loss=loss, samples=SAMPLES, steps=1000, members=members), 11)
+    assert schedule.has_news is is_news
