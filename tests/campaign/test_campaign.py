@@ -41,13 +41,16 @@ def test_unlike_members_keep_their_model(seed: int) -> None:
     assert members.Trial(members_plan.draw(seed)).run().failures == {}
 
 
-@pytest.mark.xfail(
-    strict=True,
-    reason="the newcomer misses the first 47 s, but the run is extended only by the 8 s of the "
-    "interruption. It ends while the model still improves, after 336 of that member's 594 steps",
-)
-def test_a_late_newcomer_of_a_short_open_ended_run_costs_nothing() -> None:
-    assert members.Trial(members_plan.draw(8024)).run().failures == {}
+@pytest.mark.xfail(strict=True, reason="see Limitations in docs/design/core.md")
+@pytest.mark.parametrize("seed", [8024, 9111], ids=["open-ended", "planned"])
+def test_a_short_run_makes_up_for_a_member_that_misses_its_first_third(seed: int) -> None:
+    assert members.Trial(members_plan.draw(seed)).run().failures == {}
+
+
+@pytest.mark.xfail(strict=True, reason="see Limitations in docs/design/core.md")
+@pytest.mark.parametrize("seed", [9204, 9246, 9264])
+def test_a_saturated_link_catches_up_and_publishes_in_time(seed: int) -> None:
+    assert Trial(draw(seed)).run().failures == {}
 
 
 @pytest.mark.parametrize(
