@@ -6,7 +6,7 @@ first rests, so that a converged model costs little CPU time. News ends a rest a
 higher test loss, or a much fuller buffer.
 
 A satisfied node still trains during the bursts of its peers; see `protocols.waking`. Those rounds
-train on its own samples too, so they restart the timer of its rest.
+train on its own samples too, so they lengthen its rest as its own would.
 
 New samples change a test loss by chance, and one member's burst wakes all. So the more members a
 swarm has, the larger a change must be. A fleet then has about as many false alarms as one device.
@@ -77,7 +77,7 @@ class BurstSchedule:
         self._patience_steps_min = PLATEAU_STEPS_MIN
         self._burst_s = 0.0
         self._recorded_at = 0.0
-        self._rest_s = 0.0
+        self._step_s = 0.0  # In the last burst.
         self._rests_until = -math.inf
 
     def wants_samples(self, now: float) -> bool:
@@ -110,7 +110,8 @@ class BurstSchedule:
         elif self.is_training:
             self._burst_s += min(GAP_S_MAX, now - self._recorded_at)
         elif reading.steps > self._reference.steps and not self._is_far_worse(reading):
-            self._begin_rest(reading, until=now + self._rest_s)
+            served_s = (reading.steps - self._reference.steps) * self._step_s
+            self._begin_rest(reading, until=max(now, self._rests_until) + REST_FACTOR * served_s)
         self._recorded_at = now
         reference = self._reference
         is_clear = self._differs(reading, reference)
@@ -122,8 +123,9 @@ class BurstSchedule:
         if not self._plateau.update(loss=reading.loss, steps=reading.steps, min_delta=min_delta):
             has_changed = is_clear and self._differs(reading, self._last_end or reference)
             # By the clock, because slower members have trained for all that time.
-            self._rest_s = REST_FACTOR * self._burst_s
-            self._begin_rest(reading, until=now if has_changed else now + self._rest_s)
+            rest_s = 0.0 if has_changed else REST_FACTOR * self._burst_s
+            self._step_s = self._burst_s / max(1, reading.steps - reference.steps)
+            self._begin_rest(reading, until=now + rest_s)
 
     def _begin_rest(self, reading: Reading, *, until: float) -> None:
         self.is_training = False

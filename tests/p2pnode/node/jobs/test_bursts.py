@@ -116,3 +116,11 @@ def test_news_must_be_clearer_in_a_larger_fleet(members: int, loss: float, is_ne
     schedule = rested_schedule()
     schedule.record(Reading(loss=loss, samples=SAMPLES, steps=1000, members=members), 11)
     assert schedule.has_news is is_news
+
+
+def test_training_for_a_peer_lengthens_the_rest_as_a_burst_does() -> None:
+    """Otherwise a fleet would rest for its shortest burst, and train for its longest."""
+    schedule = rested_schedule()
+    schedule.record(Reading(loss=0.1, samples=SAMPLES, steps=4000), 40)
+    assert not schedule.wants_samples(800)
+    assert schedule.wants_samples(820)
