@@ -2,7 +2,8 @@
 
 An author is *active* until it has been silent for a few rounds. The length of a round is the
 author's or this node's, whichever is longer. Nothing is remembered across a restart, so only
-authors that publish again count.
+authors that publish again count. A rest of the whole swarm is no silence, because its members go on
+together afterward.
 
 Anyone can sign entries under a thousand keys, and counting every key would shrink the honest
 authors' shares. So an active author is a *participant* only if the total size (magnitude) of its
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median_low
 
 from p2pnode.protocols.ledger.author_log import total_size
@@ -69,6 +70,20 @@ class Participants:
     def on_resumed(self, now: float) -> None:
         """Keep a pause from counting as one long round, in which absent authors would be active."""
         self._own_update_at = max(self._own_update_at, now - self._own_round_s)
+
+    def skip_rest(self, now: float) -> None:
+        """If nobody is active, leave out the time since the last update.
+
+        Otherwise each member would begin as if it were alone, with too large a share, and with a
+        new control variate that the others' don't cancel.
+        """
+        if not self._activity or self.active(now):
+            return
+        rest_s = now - max(activity.last_update_at for activity in self._activity.values())
+        self._activity = {
+            author: replace(activity, last_update_at=activity.last_update_at + rest_s)
+            for author, activity in self._activity.items()
+        }
 
     def on_reconnected(self, outage_s: float, now: float) -> None:
         """Count an outage as one long round of the authors that were active when it began."""

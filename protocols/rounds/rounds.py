@@ -92,6 +92,7 @@ class Rounds:
         self.statistics = PooledStatistics()
         self.verdict = Verdict.GOOD
         self.is_paused = False
+        self._is_resting = False
         self.is_finishing = False
         self.has_finished = False
         self.expects_entries = False
@@ -291,6 +292,8 @@ class Rounds:
         match event:
             case BatchAdded(batch) if self._settings.ends_update(batch):
                 author = author_of(batch.log)
+                if self._is_resting:
+                    self.participants.skip_rest(now)
                 self.participants.on_update(author, now)
                 if author != self._me:
                     self._wake_rule.on_update(author, now)
@@ -334,8 +337,11 @@ class Rounds:
     def _follow_pause(self, now: float) -> None:
         is_paused = self._must_pause
         if self.is_paused and not is_paused:
+            if self._is_resting:
+                self.participants.skip_rest(now)
             self.participants.on_resumed(now)
         self.is_paused = is_paused
+        self._is_resting = is_paused and self._wake_rule.pause is PauseReason.IDLE
         if not (is_paused or (self._is_serving and self._wake_rule.pause is not None)):
             self._guards_from = math.inf
         elif self._guards_from == math.inf:

@@ -59,3 +59,14 @@ def test_a_tireless_peer_keeps_nobody_awake_for_long() -> None:
     fleet.run_until(lambda: fleet.watch(10)[0] == 0)
     assert fleet.watch(40) == [0, 1]
     assert fleet.accuracies([0])[0] > before - 0.08
+
+
+def test_devices_wake_with_the_control_variates_that_they_had() -> None:
+    """New variates begin at different times, so they don't cancel, and damage the model."""
+    fleet = Fleet([Sensor(classes=range(first, first + 4)) for first in (0, 3, 6)], seed=2)
+    fleet.start(0, 1, 2)
+    fleet.run_until(lambda: fleet.watch(10) == [0, 0, 0], 1000)
+    corrections = [device.model.learner.vote.correction for device in fleet.running]
+    assert None not in corrections
+    fleet.run_until(lambda: min(fleet.watch(4)) == 1, 5000)
+    assert [device.model.learner.vote.correction for device in fleet.running] == corrections
