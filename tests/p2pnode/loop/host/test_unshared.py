@@ -81,7 +81,7 @@ def test_newcomer_gets_all_but_local_layers_and_keeps_everything_over_restarts(
         with bob.join(math.inf, second, share=SHARED) as newcomer:
             assert differences(state(first), state(second)) == {"customers.weight"}
             assert torch.equal(second.customers.weight, Shop(2).customers.weight)
-            assert "swarm's: 'projection';" in capsys.readouterr().err
+            assert "swarm's: 'projection'\n" in capsys.readouterr().err
             wait_for(lambda: newcomer.status().peers, "a link")
             train(second, newcomer)
             newcomer.suspend()
