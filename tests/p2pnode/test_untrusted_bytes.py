@@ -32,12 +32,14 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from google.protobuf.message import Message
 
 from p2pnode._bundled.libp2p.abc import INetStream
-from p2pnode._bundled.libp2p.crypto import ed25519, rsa, secp256k1
+from p2pnode._bundled.libp2p.crypto import ed25519
 from p2pnode._bundled.libp2p.crypto.keys import KeyType
 from p2pnode._bundled.libp2p.crypto.pb import crypto_pb2
 from p2pnode._bundled.libp2p.custom_types import TProtocol
@@ -65,18 +67,7 @@ from p2pnode.protocols.wire.members import EXPIRY_MAX, INVITATION_KEY_BYTES, INV
 from p2pnode.status.link_failures import LinkFailure
 from tests.support.attacked_node import SCALE, port
 from tests.support.cpu import slowdown
-from tests.support.hostile_client import (
-    ACK,
-    DATA,
-    PING,
-    RST,
-    SYN,
-    WINDOW,
-    Stranger,
-    introduction,
-    line,
-    yamux,
-)
+from tests.support.hostile_client import ACK, DATA, PING, RST, SYN, WINDOW, Stranger, line, yamux
 from tests.support.namespaces import namespace as namespace
 from tests.support.relays import Relays, ask, inner
 from tests.support.transports import Node, seed
@@ -164,13 +155,45 @@ def rsa_key(size: int) -> bytes:
     return der(0x30, b"".join(integers))
 
 
-def handshake(kind: int, key: bytes, extensions: int = 0) -> Callable[[bytes], bytes]:
-    """Return a handshake with a key of this type, possibly unknown, and an invalid signature."""
+def handshake(
+    kind: int, key: bytes, extensions: int = 0, *, sign: Callable[[bytes], bytes] | None = None
+) -> Callable[[bytes], bytes]:
+    """Return a handshake with a key of this type, possibly unknown. Only `sign` makes it valid."""
     # Protobuf; its classes refuse unknown types.
     identity = bytes((8, kind, 18)) + encode_varint_prefixed(key)
     payload = NoiseHandshakePayload(identity_key=identity, identity_sig=b"x" * 64)
     payload.extensions.webtransport_certhashes.extend([b""] * extensions)
-    return lambda public: payload.SerializeToString()
+
+    def serialize(public: bytes) -> bytes:
+        if sign is not None:
+            payload.identity_sig = sign(b"noise-libp2p-static-key:" + public)
+        return payload.SerializeToString()
+
+    return serialize
+
+
+def signed_handshakes() -> dict[str, Callable[[bytes], bytes]]:
+    """Return a valid handshake for each key type of libp2p's specification."""
+    der = (Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    point = (Encoding.X962, PublicFormat.CompressedPoint)
+    ecdsa = {"signature_algorithm": ec.ECDSA(SHA256())}
+    pkcs1 = {"padding": padding.PKCS1v15(), "algorithm": SHA256()}
+    keys = {
+        KeyType.Ed25519: (
+            Ed25519PrivateKey.generate(),
+            (Encoding.Raw, PublicFormat.Raw),
+            {},
+        ),
+        KeyType.RSA: (rsa.generate_private_key(65537, 2048), der, pkcs1),
+        KeyType.Secp256k1: (ec.generate_private_key(ec.SECP256K1()), point, ecdsa),
+        KeyType.ECDSA: (ec.generate_private_key(ec.SECP256R1()), der, ecdsa),
+    }
+    return {
+        kind.name: handshake(
+            kind.value, key.public_key().public_bytes(*form), sign=partial(key.sign, **options)
+        )
+        for kind, (key, form, options) in keys.items()
+    }
 
 
 HANDSHAKES = {
@@ -235,17 +258,9 @@ async def test_outbound_handshakes_are_cheap(node: Node) -> None:
 
 @pytest.mark.long
 async def test_only_ed25519_keys_pass_handshake(node: Node) -> None:
-    """Tries each key type that py-libp2p knows, and one that it does not.
-
-    Signatures are valid wherever py-libp2p can sign.
-    """
+    """Tries each key type that py-libp2p knows, and one that it does not."""
     count = 10 * SCALE**2
-    signed = {"Ed25519": ed25519, "RSA": rsa, "secp256k1": secp256k1}
-    payloads = {name: introduction(kind.create_new_key_pair()) for name, kind in signed.items()}
-    ecdsa = ec.generate_private_key(ec.SECP256R1()).public_key()
-    payloads["ECDSA"] = handshake(
-        KeyType.ECDSA.value, ecdsa.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    )
+    payloads = signed_handshakes()
     payloads |= {
         f"type {kind}": handshake(kind, bytes(32))
         for kind in (KeyType.ECC_P256.value, KeyType.X25519.value, 99)

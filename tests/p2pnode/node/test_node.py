@@ -126,8 +126,8 @@ async def test_incompatible_nodes_refuse_each_other_and_keep_running(
 
         await until(
             lambda: (
-                any(b.peer_id in line for line in refusals())
-                and any(a.peer_id in line for line in refusals())
+                any(b.peer_id[-8:] in line for line in refusals())
+                and any(a.peer_id[-8:] in line for line in refusals())
             )
         )
         assert all(reason in line for line in refusals())

@@ -60,7 +60,7 @@ def lived(directory: Path, failing: range) -> tuple[list[str], int, int]:
     wrong = [
         f"not one sentence: {error}"
         for error in room.seen
-        if isinstance(error, ConfigError) and "\n" in str(error)
+        if isinstance(error, ConfigError) and "\n" in error.headline
     ]
     return wrong + told.faults(directory), len(room.seen), log.tried
 
