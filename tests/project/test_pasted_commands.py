@@ -120,3 +120,15 @@ def test_marked_commands_work_when_pasted(page: Path, tmp_path: Path) -> None:
                 assert text in printed, f"{page.name} doesn't match its command's output"
             if not mark:
                 printed = ""
+
+
+def test_no_complete_script_uses_an_undefined_name(tmp_path: Path) -> None:
+    """The tutorials themselves run only in the third-party suite."""
+    for page in ROOT.glob("docs/**/*.md"):
+        for number, block in enumerate(blocks(page)):
+            if re.match(r"# \w+\.py\n", block["text"]):
+                (tmp_path / f"{page.stem}-{number}.py").write_text(block["text"], "utf-8")
+    assert any(tmp_path.glob("training-script-*.py"))
+    check = [sys.executable, "-m", "ruff", "check", "--isolated", "--no-cache", "--select=F821"]
+    result = subprocess.run([*check, tmp_path], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -293,8 +293,8 @@ def test_an_average_of_local_steps_is_reported(lab: InlineLab, capsys: Captured)
 
     ann, bob = run_both(partial(fit_without_a_monitor, variant="average of steps"), lab)
     assert ann["file"] != bob["file"]
-    warning = f"p2pnode: {LOCAL_AVERAGE.format(name='WeightAveraging')}"
-    assert warnings_in(capsys) == [warning] * 2
+    headline = LOCAL_AVERAGE.format(name="WeightAveraging").splitlines()[0]
+    assert warnings_in(capsys) == [f"p2pnode: {headline}"] * 2
 
 
 @pytest.mark.third_party
