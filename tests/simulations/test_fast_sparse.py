@@ -93,12 +93,20 @@ def test_fast_engine_ends_within_a_point_of_the_faithful_one() -> None:
 
 @pytest.mark.quality
 @pytest.mark.parametrize("fidelity", ["faithful", "fast"])
-def test_members_that_start_together_do_not_overshoot(fidelity: str) -> None:
-    keys: Any = {"nodes": 40, "start_s": 0.5, "seconds": 3.2, "step_s": 0.2, "fidelity": fidelity}
-    weights = p2pnode.simulate(**keys).weights()
+def test_members_that_start_together_hold_back_their_first_updates(
+    fidelity: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys: Any = {"nodes": 40, "start_s": 0.01, "seconds": 3.2, "step_s": 0.2, "fidelity": fidelity}
     initial = p2pnode.simulate(nodes=1, seconds=0.01).weights()
-    moved = torch.cat([(weights[name] - initial[name]).flatten() for name in weights]).norm()
-    assert 0 < moved < 5, "one member's first round moves about this far"
+
+    def distance() -> float:
+        weights = p2pnode.simulate(**keys).weights()
+        changes = [(weights[name] - initial[name]).flatten() for name in weights]
+        return float(torch.cat(changes).norm())
+
+    held_back = distance()
+    monkeypatch.setattr("p2pnode.protocols.sparse.outer_step.CROWD_UPDATES", 0)
+    assert 0 < held_back < 0.75 * distance()
 
 
 @pytest.mark.parametrize(("key", "value"), [("loss", 0.1), ("mode", "models"), ("mode", "scalars")])

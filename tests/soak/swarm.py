@@ -24,11 +24,12 @@ SETTINGS: dict[str, Any] = {
     "cycle_s": 0.25,
     "evaluate_every_s": 5,
     "shard_count": 16,
+    "on_plateau": "continue",
 }
 MODE_SETTINGS: dict[str, dict[str, Any]] = {
     # Every node is offered every model, the observer too.
     "models": {"trainer": PLAIN, "local_steps": 5, "fan_out": 8},
-    "on_plateau": "continue",
+    "sparse": {},
 }
 RECONNECT_S_MAX = 150.0  # Backoff delays reach a minute, and the machine may be busy.
 UNEXPECTED = re.compile(
