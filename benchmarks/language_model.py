@@ -1,7 +1,8 @@
 """Fine-tunes a pretrained language model without a backward pass, as in Just One Byte.
 
-Four simulated nodes run examples/tasks/reviews.py with its default settings, on skewed shares of
-the film reviews. It needs `peft` and `transformers`, and downloads DistilRoBERTa.
+Four simulated nodes run examples/tasks/reviews.py with its default settings, on shares of the
+film reviews that are skewed unless stated. It needs `peft` and `transformers`, and downloads
+DistilRoBERTa.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ ALPHA = 2.0
 SECONDS = 60.0  # About 1,000 steps of each node.
 ARMS = {
     "`scalars`": {"mode": "scalars"},
+    "`scalars`, IID data": {"mode": "scalars", "alpha": 0.0},
     "`scalars`, one node with all data": {"mode": "scalars", "nodes": 1},
     "`sparse`, with a backward pass": {"mode": "sparse"},
 }
