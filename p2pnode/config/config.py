@@ -158,8 +158,8 @@ class Config(LearningSettings):
     )
     open: bool = setting(
         False,
-        "Admit every node that knows the swarm's name and trains the same model, without an "
-        "invitation.",
+        "Admit anyone who can reach a member, without an invitation. The swarm's name is no "
+        "password.",
         in_loops=False,
     )
     mdns: bool = setting(

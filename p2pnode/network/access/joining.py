@@ -56,8 +56,8 @@ def join_or_create(config: Config, store: Store) -> Access | OpenAccess:
                 subject="open",
             )
         log.warning(
-            "this swarm is OPEN: anyone who knows its name and trains the same model can join, "
-            "under any peer id, and nobody can be banned"
+            "this swarm is OPEN: anyone who can reach this node can join, under any peer id, and "
+            "nobody can be banned"
         )
         return OpenAccess(config.swarm, tuple(multiaddrs), config.swarm_mode())
 
