@@ -38,11 +38,11 @@ from benchmarks.common.jobs import Measurement
 from benchmarks.common.processes import create_swarm
 from benchmarks.common.records import Runs, cell, format_mean, markdown
 from benchmarks.size import MB, MEMBERS, Figures
+from benchmarks.workloads.models import Transformer
 from p2pnode import join
 
 CHARACTERS = 128
 CONTEXT = 32
-WIDTH = 64
 BATCH_SIZE = 8
 RATE = 3e-3  # Not tuned.
 TRAINING_ROWS = 1_000_000
@@ -52,32 +52,6 @@ STEPS = 6000
 ROUND_TRIP_MS = 100
 HOST = "127.0.0.1"
 READ_BYTES = 1 << 16
-
-
-class Transformer(nn.Module):
-    """A character model with 0.12 M parameters."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.characters = nn.Embedding(CHARACTERS, WIDTH)
-        self.positions = nn.Embedding(CONTEXT, WIDTH)
-        layer = nn.TransformerEncoderLayer(
-            WIDTH,
-            nhead=4,
-            dim_feedforward=4 * WIDTH,
-            dropout=0.0,
-            batch_first=True,
-            norm_first=True,
-        )
-        self.body = nn.TransformerEncoder(
-            layer, num_layers=2, norm=nn.LayerNorm(WIDTH), enable_nested_tensor=False
-        )
-        self.head = nn.Linear(WIDTH, CHARACTERS)
-
-    def forward(self, text: Tensor) -> Tensor:
-        mask = nn.Transformer.generate_square_subsequent_mask(CONTEXT)
-        hidden = self.characters(text) + self.positions.weight
-        return self.head(self.body(hidden, mask, is_causal=True))
 
 
 class Training:
@@ -90,7 +64,7 @@ class Training:
         self.steps = steps
         self._generator = torch.Generator().manual_seed(100 * seed + index)
         torch.manual_seed(seed)
-        self.model = Transformer()
+        self.model = Transformer(context=CONTEXT, characters=CHARACTERS)
         self._optimizer = torch.optim.AdamW(self.model.parameters(), RATE, fused=True)
         self._schedule = OneCycleLR(
             self._optimizer, RATE, steps, pct_start=0.05, final_div_factor=1, cycle_momentum=False
@@ -115,7 +89,7 @@ class Training:
         return float(self._loss(self._held_out))
 
     def _loss(self, rows: Tensor) -> Tensor:
-        return cross_entropy(self.model(rows[:, :-1]).flatten(0, 1), rows[:, 1:].flatten())
+        return cross_entropy(self.model(rows[:, :-1]), rows[:, 1:])
 
 
 def run_member(args: argparse.Namespace, name: str, directory: Path) -> None:

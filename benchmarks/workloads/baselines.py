@@ -11,9 +11,10 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import islice
+from itertools import islice, pairwise
 from statistics import fmean
 
+import numpy as np
 from torch import Tensor, nn
 
 from benchmarks.common.data import Pairs, concatenate
@@ -40,29 +41,33 @@ def measure(recipe: Recipe, sites: Sites, seed: int, *, fedavg_rounds: int = 0) 
         fedavg_rounds: 0 stands for `fedavg`. Otherwise `fedavg_with_momentum` has this many rounds,
             and its momentum is chosen on the test data, in its favor.
     """
-    initial_weights = recipe.initial_model(seed).state_dict()
-
-    def score(method: Method, sites: Sites = sites) -> float:
-        call = partial(_score, method, recipe, sites, seed)
-        return cached(call, depends_on=[initial_weights, BORROWED])
-
     servers: list[Method] = [fedavg]
     if fedavg_rounds:
         server = partial(fedavg_with_momentum, rounds=fedavg_rounds)
         servers = [partial(server, momentum=momentum) for momentum in SERVER_MOMENTA]
-    singles = [sites.only(slice(index, index + 1)) for index in range(len(sites.training))]
     return {
-        "best_alone": max(score(pooled, site) for site in singles),
-        "fedavg": max(map(score, servers)),
-        "pooled_same_steps": score(pooled_same_steps),
-        "pooled": score(pooled),
+        "best_alone": best_alone(recipe, sites, seed),
+        "fedavg": max(score(server, recipe, sites, seed) for server in servers),
+        "pooled_same_steps": score(pooled_same_steps, recipe, sites, seed),
+        "pooled": score(pooled, recipe, sites, seed),
     }
 
 
 def measure_equal(recipes: Sequence[Recipe], sites: Sites, seed: int) -> float:
     """Return the score of pooled training with the sites' equal steps, and their total batch."""
     recipe = replace(recipes[0], batch_size=sum(each.batch_size for each in recipes))
-    call = partial(_score, pooled, recipe, sites, seed)
+    return score(pooled, recipe, sites, seed)
+
+
+def best_alone(recipe: Recipe, sites: Sites, seed: int) -> float:
+    """Return the highest score of a site that trains alone."""
+    singles = [sites.only(slice(index, index + 1)) for index in range(len(sites.training))]
+    return float(np.fmax.reduce([score(pooled, recipe, site, seed) for site in singles]))
+
+
+def score(method: Method, recipe: Recipe, sites: Sites, seed: int) -> float:
+    """Return a method's score, from the cache if its code and inputs are unchanged."""
+    call = partial(_score, method, recipe, sites, seed)
     return cached(call, depends_on=[recipe.initial_model(seed).state_dict(), BORROWED])
 
 
@@ -119,6 +124,39 @@ def fedavg_with_momentum(
     for number in range(rounds):
         for loop, plan in zip(loops, plans, strict=True):
             _advance(loop, plan * (number + 1) // rounds - plan * number // rounds)
+        mixer.mix()
+    return members[0]
+
+
+def staggered_fedavg(
+    recipe: Recipe, sites: Sites, seed: int, *, starts: Sequence[int], ends: Sequence[int]
+) -> nn.Module:
+    """Run FedAvg with members that start at different steps, and return its last model.
+
+    The members keep their optimizers. The recipe must have one epoch of `epoch_steps`, and a later
+    member fits the schedule to the steps that are left.
+
+    Args:
+        recipe: The members' recipe.
+        sites: Their data.
+        seed: Of the initial weights and the batches.
+        starts: The step at which each member starts. The first is 0.
+        ends: The step at which each round ends.
+    """
+    model = recipe.initial_model(seed)
+    members = [copy.deepcopy(model) for _ in sites.training]
+    loops = []
+    for index, (member, data) in enumerate(zip(members, sites.training, strict=True)):
+        own_recipe = replace(recipe, epoch_steps=recipe.epoch_steps - starts[index])
+        loops.append(own_recipe.steps(member, data, seed=member_seed(seed, index)))
+    for first, end in pairwise([0, *ends]):
+        present = [index for index, start in enumerate(starts) if start < end]
+        for index in present:
+            members[index].load_state_dict(members[0].state_dict())
+        sizes = [len(sites.training[index][1]) for index in present]
+        mixer = Mixer(FedAvg(), [members[index] for index in present], sizes)
+        for index in present:
+            _advance(loops[index], end - max(first, starts[index]))
         mixer.mix()
     return members[0]
 

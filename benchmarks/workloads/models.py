@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Self
+
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import interpolate, max_pool2d
@@ -45,6 +47,32 @@ def mlp(*, side: int = IMAGE_SIDE, has_norm: bool = False) -> nn.Module:
         nn.BatchNorm1d(64) if has_norm else nn.Identity(),
         nn.ReLU(),
         nn.Linear(64, CLASSES),
+    )
+
+
+def normalized_cnn() -> nn.Module:
+    """Return two convolutions and two linear layers, with BatchNorm between them."""
+    return nn.Sequential(
+        _normalized_convolution(1, 8, stride=2),
+        nn.ReLU(),
+        _normalized_convolution(8, 16, stride=2),
+        nn.ReLU(),
+        nn.Flatten(),
+        nn.Linear(16 * 4 * 4, 32, bias=False),
+        nn.BatchNorm1d(32),
+        nn.ReLU(),
+        nn.Linear(32, CLASSES),
+    )
+
+
+def autoencoder(*, side: int = IMAGE_SIDE, width: int = 32) -> nn.Module:
+    """Return a model that reconstructs an image from one narrow layer."""
+    return nn.Sequential(
+        nn.Flatten(),
+        nn.Linear(side**2, width),
+        nn.ReLU(),
+        nn.Linear(width, side**2),
+        nn.Unflatten(1, (1, side, side)),
     )
 
 
@@ -103,6 +131,52 @@ def resnet() -> nn.Module:
         nn.Flatten(),
         nn.Linear(32, CLASSES),
     )
+
+
+class Transformer(nn.Module):
+    """A causal character model with two layers. The default size has 0.11 M parameters.
+
+    It maps text of shape (batch, context) to logits of shape (batch, characters, context).
+    """
+
+    def __init__(self, *, width: int = 64, context: int = 32, characters: int = CHARACTERS) -> None:
+        super().__init__()
+        self.characters = nn.Embedding(characters, width)
+        self.positions = nn.Embedding(context, width)
+        layer = nn.TransformerEncoderLayer(
+            width,
+            nhead=4,
+            dim_feedforward=4 * width,
+            dropout=0.0,
+            batch_first=True,
+            norm_first=True,
+        )
+        self.body = nn.TransformerEncoder(
+            layer, num_layers=2, norm=nn.LayerNorm(width), enable_nested_tensor=False
+        )
+        self.head = nn.Linear(width, characters)
+
+    def forward(self, text: Tensor) -> Tensor:
+        mask = nn.Transformer.generate_square_subsequent_mask(text.shape[1])
+        hidden = self.characters(text) + self.positions.weight
+        return self.head(self.body(hidden, mask, is_causal=True)).transpose(1, 2)
+
+
+class NewHead(nn.Module):
+    """A linear classifier on a frozen backbone, which stays in evaluation mode."""
+
+    def __init__(self, backbone: nn.Module, *, features: int) -> None:
+        super().__init__()
+        self.backbone = backbone.requires_grad_(False).eval()
+        self.head = nn.Linear(features, CLASSES)
+
+    def train(self, mode: bool = True) -> Self:
+        super().train(mode)
+        self.backbone.eval()
+        return self
+
+    def forward(self, images: Tensor) -> Tensor:
+        return self.head(self.backbone(images))
 
 
 class UNet(nn.Module):

@@ -25,7 +25,7 @@ from benchmarks.common.data import (
     provided,
     shakespeare,
 )
-from p2pnode.tasks.partition import by_classes
+from p2pnode.tasks.partition import by_classes, partition
 
 FULL_SIDE = 28
 IMAGE_SIDE = 14
@@ -49,6 +49,8 @@ FOREIGN_ODDS = 0.02  # Of a class that belongs to another site, in `Split.SKEWED
 MINORITY_IMAGES = 96
 CONTEXT = 6  # Characters from which the next one is predicted.
 TEST_STRIDE = 24  # Characters from one held-out sample to the next.
+TEST_PASSAGE_STRIDE = 100
+TEXT_SECTIONS = 10  # Each has about one play.
 
 SCAN_SIDE = 16
 SCAN_SIZES = (600, 400, 200, 100)
@@ -174,6 +176,45 @@ def characters(seed: int, *, sizes: Sequence[int]) -> Sites:
     parts = [windows[torch.randint(len(windows), (size,), generator=generator)] for size in sizes]
     parts.append(held_out.unfold(0, CONTEXT + 1, TEST_STRIDE))
     *training, test = [(part[:, :-1].long(), part[:, -1].long()) for part in parts]
+    return Sites(training=training, test=test)
+
+
+def passages(
+    seed: int, *, members: int, size: int, context: int, alpha: float | None = None
+) -> Sites:
+    """Return passages of Tiny Shakespeare, whose targets are the next characters.
+
+    The sites have `size` passages on average. With `alpha`, they prefer different plays.
+    """
+    text, held_out = shakespeare()
+    windows = text.unfold(0, context + 1, 1)
+    starts = np.random.default_rng(seed).integers(len(windows), size=members * size)
+    sections = starts * TEXT_SECTIONS // len(windows)
+    parts = [windows[starts[rows]] for rows in partition(sections, members, seed, alpha)]
+    parts.append(held_out.unfold(0, context + 1, TEST_PASSAGE_STRIDE))
+    *training, test = [(part[:, :-1].long(), part[:, 1:].long()) for part in parts]
+    return Sites(training=training, test=test)
+
+
+def divided_clothes(seed: int, *, members: int, size: int, alpha: float | None = None) -> Sites:
+    """Divide `clothes` as a daemon's shard does, into sites of `size` images on average."""
+    data = clothes()
+    images, labels = data.training
+    order = np.random.default_rng(seed).permutation(len(labels) - SPARE_IMAGES)
+    chosen = order[: members * size]
+    parts = [chosen[rows] for rows in partition(labels[chosen].numpy(), members, seed, alpha)]
+    return Sites(training=[(images[rows], labels[rows]) for rows in parts], test=data.held_out)
+
+
+def spare_clothes() -> Pairs:
+    """Return the `clothes` on which no workload trains."""
+    return _downscaled(_spare_images(), SPARE_IMAGES)
+
+
+def unlabeled(seed: int, *, source: Callable[..., Sites], **arguments: object) -> Sites:
+    """Return the sites of `source`, with each input as its own target."""
+    sites = source(seed, **arguments)
+    *training, test = [(inputs, inputs) for inputs, _ in [*sites.training, sites.test]]
     return Sites(training=training, test=test)
 
 
@@ -330,7 +371,7 @@ def _shuffled(sites: Sites, seed: int) -> Sites:
 def _image_sites(training: list[Pairs]) -> Sites:
     return Sites(
         training=training,
-        validation=_validation_like(training, _downscaled(_spare_images(), SPARE_IMAGES)),
+        validation=_validation_like(training, spare_clothes()),
         test=_downscaled(fashion_mnist().held_out, TEST_IMAGES),
     )
 

@@ -143,7 +143,7 @@ def _mixer(
     if graph is None:
         graph = draw_graph("k_regular", nodes, min(scenario.degree, nodes - 1), seed)
         graph.name = DEFAULT_GRAPH
-    names = list(learners.shared(0))
+    names = [*learners.shared(0), *learners.statistics_names(0)]
     return Mixer(
         scenario.baseline, models, samples, names=names, graph=graph, seed=world.seed("method")
     )

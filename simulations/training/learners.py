@@ -28,6 +28,8 @@ from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.forward import holding
 from p2pnode.learning.privacy.budget import Budget
 from p2pnode.learning.random_state import seed_python_and_numpy
+from p2pnode.learning.running_statistics import RunningStatistics
+from p2pnode.learning.sharing import shared_buffer_names
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.encoding import encoding_named, tensors, with_encoding
 from p2pnode.protocols.encoding.tensors import State
@@ -235,6 +237,12 @@ class Learners:
     def shared(self, row: int) -> State:
         """Return the part of `state` that peers receive."""
         return tensors.state_of(self._tasks[row].model, self._names)
+
+    def statistics_names(self, row: int) -> list[str]:
+        """Return the names of the running statistics that members pool, such as BatchNorm's."""
+        task = self._tasks[row]
+        buffer_names = shared_buffer_names(task.model, task.share, self._names)
+        return sorted(RunningStatistics(task.model, buffer_names).names)
 
     def blob(self, row: int) -> bytes:
         """Return `shared` in encoded form."""
