@@ -14,18 +14,18 @@ from functools import partial
 from statistics import fmean
 from unittest.mock import patch
 
-from torch.optim import SGD, Adagrad, Adam
+from torch.optim import SGD, Adagrad
 
-from benchmarks import open_ended
+from benchmarks import open_ended, speed_up
 from benchmarks.common.jobs import Measurement
 from benchmarks.common.records import Record, Runs, cell, markdown
 from benchmarks.common.simulation import simulate
-from benchmarks.scores.runs import DISJOINT, RUNS, WITH_SGD
+from benchmarks.grid import arms, runs
+from benchmarks.scores.runs import DISJOINT, WITH_SGD
 from benchmarks.workloads import recipe, sites
 from benchmarks.workloads.launcher import Launch
 from benchmarks.workloads.lists import epochs, harm, long_runs, short
 from benchmarks.workloads.member import Start
-from benchmarks.workloads.sites import Split
 from benchmarks.workloads.study import one_site
 from benchmarks.workloads.workload import Workload
 from p2pnode.protocols.sparse.outer_step import OuterStep
@@ -33,6 +33,8 @@ from p2pnode.protocols.wire.identity import PeerId
 
 OUTER = "p2pnode.protocols.sparse.outer_step"
 DRIFT = "p2pnode.protocols.sparse.drift"
+MOMENTUM = "p2pnode.protocols.sparse.momentum"
+HOOK = "p2pnode.learning.hooks.optimizer_hook"
 VOTE = "p2pnode.learning.sparse.vote"
 STALL_S = 30.0
 
@@ -82,8 +84,9 @@ def _daemons(seed: int, *, scored_from: float = 1.0, **keys: object) -> float:
     return 100 * fmean(each.accuracy_min for each in series if each.t >= scored_from * series[-1].t)
 
 
-def _slow_link(seed: int) -> float:
-    return RUNS["slow-link"](seed)["accuracy"]
+def _drawn(number: int, **changes: object) -> Callable[[int], float]:
+    """Return the score of a run of the grid, with other settings."""
+    return partial(arms.default_score, replace(runs.draw(number), **changes))
 
 
 def _suddenly_slow(seed: int) -> float:
@@ -91,11 +94,6 @@ def _suddenly_slow(seed: int) -> float:
     return min(figures["first"], figures["distant"])
 
 
-CONSTANT_RATE = Workload(
-    title="IID data, 500 steps of Adam at a constant rate",
-    recipe=replace(epochs.MLP, optimizer=partial(Adam, lr=3e-3, fused=True), epochs=1),
-    sites=partial(sites.drawn, source=sites.clothes, split=Split.SIMILAR, sizes=[16_000] * 3),
-)
 TWO_CLASSES = Workload(
     title="five sites with two classes each, SGD at a constant rate",
     recipe=replace(
@@ -128,7 +126,6 @@ STALLED_DEVICE = Workload(
 _few = partial(_daemons, task="digits", fidelity="faithful", nodes=4)
 _three_classes = partial(_few, split="classes", node_classes=3, scored_from=0.5)
 _crowd = partial(_daemons, task="digits", fidelity="fast", step_s=0.2)
-_high_rate = partial(_few, steps=50, alpha=0.5, step_s=0.2)
 _one_slow = partial(_three_classes, slowness=[1, 1, 1, 5], seconds=20.0, evaluate_s=2.0)
 _restarts = partial(_three_classes, on_share=0.85, on_s=30.0, seconds=100.0, evaluate_s=4.0)
 _hundred_start = partial(_crowd, nodes=100, start_s=0.5, seconds=12.0, evaluate_s=6.0)
@@ -152,16 +149,20 @@ def _has_one_vote(rule: OuterStep, peers: Collection[PeerId], *, votes: bool) ->
     return bool(peers) and (votes or any(rule.header_of(peer).votes for peer in peers))
 
 
-_constant_rate = _scripts(CONSTANT_RATE)
+_transformer = _scripts(speed_up.TRANSFORMER)
 _few_steps = _scripts(epochs.WORKLOADS["few-steps"])
 _disjoint = _scripts(epochs.WORKLOADS["disjoint"])
 
 ABLATIONS = {
-    "short-rounds": Ablation(_constant_rate, f"{OUTER}.SHORT_ROUND_EXPONENT", 0),
+    "momentum": Ablation(_transformer, f"{MOMENTUM}.GAIN_MAX", 1.0),
+    "warm-up": Ablation(_transformer, f"{MOMENTUM}.WARMUP_STEPS", 1),
+    "fade": Ablation(_drawn(2, members=4, steps=1500), f"{MOMENTUM}.FADE_STEPS", math.inf),
+    "short-rounds": Ablation(_drawn(50, members=4), f"{OUTER}.FULL_RELEASE_STEPS", 1),
+    "response": Ablation(_drawn(41, steps=200), f"{DRIFT}.RESPONSE_STEPS", 1),
+    "amplification": Ablation(_drawn(12), f"{HOOK}.AMPLIFICATION_MAX", 1e9),
     "crowd-release": Ablation(_hundred_start, f"{OUTER}.CROWD_UPDATES", 0),
     "speed": Ablation(_scripts(harm.HONEST["unequal"]), f"{OUTER}.SPEED_RATIO_MAX", 1.0),
     "brief-plan": Ablation(_few_steps, f"{OUTER}.is_brief", lambda _: False),
-    "remainder": Ablation(_constant_rate, f"{OUTER}.OuterStep.agreement", _always(1.0)),
     "share-limit": Ablation(_one_slow, f"{OUTER}.CORRECTED_SHARE_MAX", math.inf),
     "gradient-scale": Ablation(_disjoint, f"{OUTER}.SCALE_RATIO_MAX", 1.0),
     "steadiness": Ablation(_lenet, f"{OUTER}.DAMPING_MIN", 1.0, minutes=20),
@@ -169,8 +170,6 @@ ABLATIONS = {
         _lenet, f"{OUTER}.OuterStep._has_corrected", _always(True), minutes=20
     ),
     "cooldown": Ablation(_scripts(TWO_CLASSES), f"{OUTER}.COOLDOWN_FRACTION", 1e-9),
-    "planned-gain": Ablation(_slow_link, f"{DRIFT}.PLANNED_FACTOR", 1.0),
-    "short-plan": Ablation(_high_rate, f"{DRIFT}.FULL_MOMENTUM_PLAN", 1),
     "stall": Ablation(_scripts(STALLED_DEVICE), f"{DRIFT}.STALL_FACTOR", math.inf),
     "shedding": Ablation(_restarts, f"{DRIFT}.SHEDDING", 0.0),
     "leak": Ablation(_restarts, f"{DRIFT}.LEAK", 0.0),

@@ -13,6 +13,7 @@ from benchmarks import (
     methods,
     open_ended,
     seconds,
+    speed_up,
     standard,
     waits,
 )
@@ -28,6 +29,7 @@ RELEASE_MINUTES_MAX = 310  # On two cores.
 MEASUREMENTS = [
     *lists.MEASUREMENTS,
     *ablations.MEASUREMENTS,
+    *speed_up.MEASUREMENTS,
     *waits.MEASUREMENTS,
     *claims.MEASUREMENTS,
     *language_model.MEASUREMENTS,
@@ -45,6 +47,7 @@ TABLES: dict[str, Callable[[Mapping[str, Runs]], str]] = {
     **dict.fromkeys(lists.LISTS, report.score_table),
     "real": report.cross_check_table,
     "ablations": ablations.table,
+    "speed_up": speed_up.table,
     "waits": waits.table,
     "claims": claims.table,
     "language_model": language_model.table,

@@ -42,7 +42,7 @@ def measure(run: Run, seed: int) -> Record:
     recipe = run.recipe(rate)
     sites = run.sites(seed)
     starts = first_steps(run, seed)
-    train = partial(_daemons if run.uses_daemons else _scripts, run, recipe, sites, seed)
+    train = partial(_swarm, run, recipe, sites, seed)
     server = partial(baselines.staggered_fedavg, starts=starts, ends=_round_ends(run))
     return {
         **asdict(run),
@@ -53,6 +53,17 @@ def measure(run: Run, seed: int) -> Record:
         "average": train(only_averages=True)["worst_file"],
         **train(only_averages=False),
     }
+
+
+def default_score(run: Run, seed: int) -> float:
+    """Return the score of the default rule, without the other arms."""
+    rate, _ = rates.choose(run)
+    return _swarm(run, run.recipe(rate), run.sites(seed), seed, only_averages=False)["worst_file"]
+
+
+def _swarm(run: Run, recipe: Recipe, sites: Sites, seed: int, *, only_averages: bool) -> Record:
+    train = _daemons if run.uses_daemons else _scripts
+    return train(run, recipe, sites, seed, only_averages=only_averages)
 
 
 def first_steps(run: Run, seed: int) -> list[int]:
@@ -71,7 +82,7 @@ def _round_ends(run: Run) -> list[int]:
     The numbers are repeated here, so that a change of the product leaves the baseline as it is.
     """
     if run.is_planned:
-        rounds = max(100, run.steps // 30)
+        rounds = min(run.steps, max(100, run.steps // 30))
         return [run.steps * number // rounds for number in range(1, rounds + 1)]
     ends = [0]
     while ends[-1] < run.steps:

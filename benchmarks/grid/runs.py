@@ -61,7 +61,7 @@ def _backbone() -> nn.Module:
         return baselines.pooled(pretraining, Sites(training=[images], test=images), seed=0)[:5]
 
 
-_recipe = partial(Recipe, optimizer=SGD)
+_recipe = partial(Recipe, optimizer=SGD)  # Each run replaces the optimizer.
 
 FAMILIES = {
     "mlp": Family(recipe=_recipe(model=models.mlp)),

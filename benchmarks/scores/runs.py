@@ -9,7 +9,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from torch.optim import SGD, Adam
+import torch
+from torch.nn.functional import mse_loss
+from torch.optim import SGD, Adam, AdamW
 
 from benchmarks.common.data import small_digits
 from benchmarks.common.records import Record
@@ -17,9 +19,10 @@ from benchmarks.common.simulation import simulate
 from benchmarks.workloads import models, recipe, sites
 from benchmarks.workloads.launcher import Launch
 from benchmarks.workloads.recipe import Recipe
-from benchmarks.workloads.sites import Split
+from benchmarks.workloads.sites import Sites, Split
 from benchmarks.workloads.study import restart
 from benchmarks.workloads.workload import RESNET18_PARAMETERS, Links, Workload
+from p2pnode import Shard, Task
 
 WITH_ADAM = Recipe(
     model=partial(models.mlp, side=8),
@@ -29,10 +32,40 @@ WITH_ADAM = Recipe(
     batch_size=16,
 )
 WITH_SGD = replace(WITH_ADAM, optimizer=partial(SGD, lr=0.005, momentum=0.9))
+SHORT_PLAN = 200  # Its rounds have two steps.
+SHORT = replace(WITH_SGD, epochs=1, epoch_steps=SHORT_PLAN, repeats=True)
 
 IID = partial(sites.drawn, source=small_digits, split=Split.SIMILAR, sizes=(720, 480, 240))
 SKEWED = partial(IID, split=Split.SKEWED)
 DISJOINT = partial(IID, split=Split.DISJOINT)
+
+
+ROW_PIXELS = 8
+SHADES = 16
+
+
+def _pixel_sequences(seed: int) -> Sites:
+    """Return the middle rows of the digits as text, whose characters are shades."""
+    images = IID(seed, sizes=[1000] * 4)
+    sequences = []
+    for pixels, _ in [*images.training, images.test]:
+        middle = pixels.flatten(1)[:, 3 * ROW_PIXELS : 5 * ROW_PIXELS + 1]
+        shades = torch.bucketize(middle, torch.linspace(pixels.min(), pixels.max(), SHADES))
+        sequences.append((shades[:, :-1], shades[:, 1:]))
+    return Sites(training=sequences[:-1], test=sequences[-1])
+
+
+def _autoencoder(shard: Shard) -> Task:
+    data = sites.unlabeled(shard.seed, source=IID, sizes=[1000] * shard.count)
+    return Task(
+        model=models.autoencoder(side=ROW_PIXELS),
+        train_data=data.training[shard.index],
+        test_data=data.test,
+        loss=mse_loss,
+        metric=lambda outputs, targets: recipe.r_squared(outputs, targets) / 100,
+        optimizer=partial(Adam, lr=0.02),
+        schedule=lambda step: recipe.cosine(min(1.0, step / SHORT_PLAN)),
+    )
 
 
 def _scripts(seed: int, **workload: object) -> Record:
@@ -45,9 +78,9 @@ def _scripts(seed: int, **workload: object) -> Record:
     }
 
 
-def _daemons(seed: int, **keys: object) -> Record:
+def _daemons(seed: int, task: object = "digits", *, alpha: float = 0.5, **keys: object) -> Record:
     nodes = 4
-    runs = simulate("digits", nodes=nodes, alpha=0.5, fidelity="faithful", seed=seed, **keys)
+    runs = simulate(task, nodes=nodes, alpha=alpha, fidelity="faithful", seed=seed, **keys)
     end = runs["swarm"].series[-1]
     return {
         "accuracy": round(100 * end.accuracy_min, 4),
@@ -85,6 +118,25 @@ RUNS: dict[str, Callable[[int], Record]] = {
         recipe=replace(WITH_SGD, schedule=recipe.constant),
         sites=partial(SKEWED, sizes=[960] * 3),
         slowness=[1.0, 1.1, 1.2],
+    ),
+    # The next three have IID data, and once lost to plain averaging or to training alone.
+    "high-rate": partial(
+        _scripts,
+        recipe=replace(SHORT, optimizer=partial(SGD, lr=0.2, momentum=0.9)),
+        sites=partial(IID, sizes=[1000] * 4),
+    ),
+    "autoencoder": partial(_daemons, task=_autoencoder, alpha=0.0, steps=SHORT_PLAN),
+    "transformer": partial(
+        _scripts,
+        recipe=replace(
+            SHORT,
+            model=partial(models.Transformer, width=32, context=2 * ROW_PIXELS, characters=SHADES),
+            optimizer=partial(AdamW, lr=3e-3),
+            schedule=recipe.briefly_warm_cosine,
+            batch_size=8,
+            clip_norm=1.0,
+        ),
+        sites=_pixel_sequences,
     ),
     # Independent initial weights need the variance correction.
     "models": partial(

@@ -364,11 +364,10 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
         yield "dropped", f"{counted(rounds, 'round')} ({steps}) that moved the weights far too much"
     if status.drift is Drift.CORRECTED:
         yield "drift", "members' data differ; being corrected"
-    elif status.drift is Drift.UNCORRECTED:
-        yield (
-            "drift",
-            "data differ; not corrected, which needs SGD, Adam or RMSprop, and frozen BatchNorm",
-        )
+    elif status.drift is Drift.AWAITS_FREEZE:
+        yield "drift", "members' data differ; will be corrected once BatchNorm is frozen"
+    elif status.drift is not Drift.NONE:
+        yield "drift", "members' data differ; not corrected"
 
 
 def _exchange_rows(status: NodeStatus) -> Iterator[Row]:

@@ -2,8 +2,10 @@
 
     p2pnode run --task examples/tasks/resnet.py:make_task
 
-Members pool their running statistics. With `--steps`, they freeze them for the second half of the
-run. The images are the digits that come with p2pnode; replace them with your own.
+Members pool their running statistics. They freeze them for the second half of a planned run, and
+otherwise once their data differ.
+
+The images are the digits that come with p2pnode; replace them with your own.
 """
 
 from __future__ import annotations

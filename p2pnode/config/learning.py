@@ -108,9 +108,10 @@ class LearningSettings:
     )
     outer_step: str = setting(
         AUTO,
-        "How updates move the shared model. average: plain averaging, with no outer gain and no "
-        "vote for drift correction. Set it on all members. auto: average if optimizers take turns "
-        "with separate backward passes, as in a GAN, and otherwise adapt to the members' data.",
+        "How updates move the shared model. average: plain averaging, with no outer momentum and "
+        "no vote for drift correction. Set it on all members. auto: average if optimizers take "
+        "turns with separate backward passes, as in a GAN, and otherwise adapt to the members' "
+        "data.",
         choices=OUTER_STEPS,
         modes=("sparse",),
     )

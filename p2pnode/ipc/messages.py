@@ -52,7 +52,6 @@ class TrainerSettings(LearningSettings):
         bootstrap: The entry points of the public network, for a task that calls `swarm_metadata`.
         is_guest: Whether another member has created the swarm.
         has_run: Whether the node was started before.
-        is_planned: Whether it has a plan.
     """
 
     task: str
@@ -66,7 +65,6 @@ class TrainerSettings(LearningSettings):
     bootstrap: tuple[str, ...] = ()
     is_guest: bool = False
     has_run: bool = False
-    is_planned: bool = False
 
     # Neutral defaults for a trainer without a node. A node always passes its own values.
     encoding: str = "plain"

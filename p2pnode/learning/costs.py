@@ -21,7 +21,8 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES
 
 VALUE_BYTES = 4  # Copies are float32, and the sum is int32.
-# The initial weights and the sum. Changes that wait for the next step may take a third copy.
+# The initial weights and the sum. A third copy holds the outer momentum of a large model, and
+# changes that wait for the next step.
 MEMORY_COPIES = 3
 SMALLER_MODEL_HINT = "train fewer parameters, for example with LoRA"
 

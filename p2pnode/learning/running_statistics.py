@@ -22,10 +22,13 @@ from p2pnode.protocols.api.jobs import PooledStatistics
 from p2pnode.protocols.encoding.tensors import State, buffers_of
 from p2pnode.protocols.records.running_statistics import CHANNELS_MAX
 
-# Relative to the usual norm before the freeze. Without it, one of three runs at a constant rate
+# Relative to the usual norm. Without it, one of three runs at a constant rate
 # diverged. Not tuned.
 CLIP_FACTOR = 2.0
 USUAL_NORM_STEPS = 10
+# The usual norm can rise with the clipped gradients. It is tiny at a member that had fitted its
+# own data, and later members or new data need more.
+CLIPPED_NORM_STEPS = 50
 _DISABLED_METHODS = ("train", "reset_running_stats")  # `swa_utils.update_bn` calls both.
 
 
@@ -69,6 +72,11 @@ class RunningStatistics:
     def receive(self, pooled: PooledStatistics) -> None:
         """Keep new pooled statistics, without changing the model. Any thread may call this."""
         self.pooled = pooled
+
+    @property
+    def awaits_freeze(self) -> bool:
+        """True if there are shared layers, and steps have not yet used them frozen."""
+        return self.channels > 0 and not self._frozen_at.is_frozen
 
     def pooled_buffers(self) -> State:
         """Return the pooled statistics by name, on the CPU, or nothing if there are none."""
@@ -163,6 +171,7 @@ class GradientClipper:
     def __init__(self) -> None:
         self._steps = 0
         self._usual = torch.zeros(())
+        self._measured = self._usual  # Before any clipping. The usual norm never falls below it.
 
     def on_gradients(self, gradients: Sequence[Tensor], norm: Tensor, *, clips: bool) -> None:
         """Process the dense gradients of a step. This needs no result from a GPU.
@@ -177,11 +186,13 @@ class GradientClipper:
             factor = (CLIP_FACTOR * usual / norm).clamp(max=1.0).where(usual > 0, 1.0)
             for device, group in groupby(gradients, key=lambda gradient: gradient.device):
                 torch._foreach_mul_(list(group), factor.to(device))
+            mean = usual.lerp(norm * factor, 1 / CLIPPED_NORM_STEPS)
+            self._usual = mean.maximum(self._measured.to(norm.device)).where(norm.isfinite(), usual)
         else:
             self._steps += 1
             mean = usual.lerp(norm, 1 / min(self._steps, USUAL_NORM_STEPS))
-            usual = mean.where(norm.isfinite(), usual)
-        self._usual = usual
+            self._measured = mean.where(norm.isfinite(), usual)
+            self._usual = self._measured
 
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)

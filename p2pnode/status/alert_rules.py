@@ -52,6 +52,26 @@ _STORAGE_NAMES = {
     StoragePart.SAMPLES: "new samples",
 }
 _ROUTINE_HOLDUPS = (HoldupCause.TOO_FEW, HoldupCause.CATCHING_UP, HoldupCause.BUSY)
+# Why drift is not corrected, and the remedies.
+_DRIFT_OBSTACLES = {
+    Drift.ONLY_AVERAGES: (
+        "sparse.outer_step is set to average",
+        "remove that setting on all members",
+    ),
+    Drift.GAME: (
+        "the optimizers take turns, as in a GAN",
+        "if you can, give all members a similar mix of data",
+    ),
+    Drift.UNKNOWN_OPTIMIZER: (
+        "this optimizer's gradients can't be corrected",
+        "use SGD, Adam, AdamW or RMSprop, with dense gradients and an uncompiled step",
+    ),
+    Drift.BATCH_STATISTICS: (
+        "BatchNorm layers without shared running statistics normalize by each batch",
+        "share those layers, and leave track_running_stats on",
+        "or use GroupNorm or LayerNorm instead",
+    ),
+}
 _COMPARE_DATA = "check that all members number the classes and prepare their data in the same way"
 
 
@@ -64,6 +84,7 @@ def derive_alerts(status: NodeStatus) -> tuple[Alert, ...]:
         _mistake_alerts,
         _member_alerts,
         _plan_alerts,
+        _drift_alerts,
         _absence_alerts,
         _offline_alerts,
         _training_alerts,
@@ -266,6 +287,19 @@ def _plan_alerts(status: NodeStatus) -> Iterator[Alert]:
         Severity.INFO,
         f"the members' data differ, and their plans range from {shortest:,} to {longest:,} steps, "
         "which costs accuracy on the small sites' data",
+        *hints,
+    )
+
+
+def _drift_alerts(status: NodeStatus) -> Iterator[Alert]:
+    """This is no warning, because small IID data sets also differ once they are memorized."""
+    if status.drift not in _DRIFT_OBSTACLES:
+        return
+    reason, *hints = _DRIFT_OBSTACLES[status.drift]
+    yield _alert(
+        AlertCode.DRIFT_UNCORRECTED,
+        Severity.INFO,
+        f"the members' data differ, and their drift is not corrected, because {reason}",
         *hints,
     )
 

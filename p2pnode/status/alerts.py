@@ -46,6 +46,7 @@ class AlertCode(StrEnum):
     MEMBER_OFFLINE = "member-offline"
     MEMBER_ABSENT = "member-absent"
     UNEQUAL_PLANS = "unequal-plans"
+    DRIFT_UNCORRECTED = "drift-uncorrected"
     MODEL_DIFFERS = "model-differs"
     HARMFUL_PEER = "harmful-peer"
     PEER_FAULTS = "peer-faults"

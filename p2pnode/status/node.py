@@ -377,7 +377,7 @@ class NodeStatus(NodeReport):
     banned: tuple[str, ...] = ()  # The ids of the peers that are banned from the swarm.
     members: tuple[MemberStatus, ...] = ()  # This node first.
     visitors: tuple[VisitorStatus, ...] = ()  # Members that were just seen outside of this run.
-    drift: Drift = Drift.NONE  # Whether the members' data differ, and that is being corrected.
+    drift: Drift = Drift.NONE  # Whether the members' data differ, and what is done about that.
     progress: tuple[Contribution, ...] = ()  # The members that train in a planned run.
     holdup: Holdup | None = None  # What this member of a planned run is waiting for.
     absent_members: tuple[AbsentMember, ...] = ()  # Members whose data the model is forgetting.

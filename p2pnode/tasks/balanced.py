@@ -18,7 +18,6 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.tasks.running_statistics import measured_layers
 from p2pnode.tasks.task import Task
 
 
@@ -27,7 +26,7 @@ class BalancedCrossEntropy:
 
     Use it in `models` and `modest` mode. `sparse` mode corrects for differing data itself, and
     this loss then lowers the accuracy. In that mode, a node replaces it in a `Task` with plain
-    cross-entropy, except with BatchNorm in an open-ended run. It cannot do so in a training loop.
+    cross-entropy. It cannot do so in a training loop.
 
     Under `torch.no_grad()`, as during evaluation and in the validation check of a merge, it is
     plain cross-entropy.
@@ -103,12 +102,10 @@ def without_balancing(task: Task) -> Task:
     return task
 
 
-def task_for_mode(task: Task, mode: str, *, is_planned: bool = False) -> Task:
+def task_for_mode(task: Task, mode: str) -> Task:
     """Return `task` as a mode trains it.
 
     Drift correction leads to the optimum of the mean of the members' losses. If each member shifts
-    its logits, that optimum never has to tell the classes of different members apart. A model with
-    BatchNorm is corrected only in a planned run, and otherwise keeps its loss.
+    its logits, that optimum never has to tell the classes of different members apart.
     """
-    is_corrected = mode == "sparse" and (is_planned or not measured_layers(task.model))
-    return without_balancing(task) if is_corrected else task
+    return without_balancing(task) if mode == "sparse" else task

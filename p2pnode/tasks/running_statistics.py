@@ -1,6 +1,6 @@
 """Recompute a model's running statistics, which are valid only for the weights that produced them.
 
-Parameters, and layers that the model keeps in evaluation mode, are never changed.
+Parameters, and layers that the model or its task keeps in evaluation mode, are never changed.
 
 Sources: stochastic weight averaging (Izmailov et al. 2018, arXiv 1803.05407, section 3.2), and
 `torch.optim.swa_utils.update_bn`, which accepts only tensors as inputs and leaves dropout on.
@@ -9,6 +9,7 @@ Sources: stochastic weight averaging (Izmailov et al. 2018, arXiv 1803.05407, se
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -17,6 +18,25 @@ from torch.nn.modules.batchnorm import _NormBase
 from p2pnode.learning.forward import call_model
 from p2pnode.protocols.spsa.parameters import keeping_memory
 from p2pnode.tasks.samples import Batch
+
+
+def keep_evaluation_modes(model: nn.Module) -> None:
+    """Make `model.train()` skip the normalization layers that a task has put in evaluation mode.
+
+    A whole model in that mode states no wish, because `from_pretrained` returns one. Only its
+    frozen layers then keep the mode. Copies of the model behave alike.
+    """
+    for layer in model.modules():
+        if not isinstance(layer, _NormBase) or layer.training:
+            continue
+        is_trained = not layer.affine or any(each.requires_grad for each in layer.parameters())
+        if model.training or not is_trained:
+            vars(layer)["train"] = partial(_stay_in_mode, layer)
+
+
+def _stay_in_mode(layer: nn.Module, mode: bool = True) -> nn.Module:
+    """Unlike a layer that the swarm has frozen, this one needs no clipping, and copies keep it."""
+    return layer
 
 
 def tracked_statistics(model: nn.Module) -> Iterator[Tensor]:

@@ -37,6 +37,7 @@ from p2pnode.tasks.evaluation import (
     placed,
     trained_parameters,
 )
+from p2pnode.tasks.running_statistics import keep_evaluation_modes
 from p2pnode.tasks.samples import Batch, SampleError, Samples, leaves, moved, tensors_in
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Metric, Task
@@ -68,6 +69,8 @@ def validate(name: str, task: Any, first_order: bool, *, is_known: bool = False)
         )
     with naming_task(name):
         parse_private(task.private)
+        if isinstance(task.model, nn.Module):
+            keep_evaluation_modes(task.model)  # First, because the checks switch modes.
         if task.reward:
             return _with_reward(task, task.reward, is_known)
         _check(task, first_order=first_order, is_known=is_known)

@@ -163,11 +163,16 @@ class Strides:
 
 
 class Drift(Enum):
-    """Whether local steps lead away from the optimum of all data."""
+    """Whether local steps lead away from the optimum of all data, and what is done about that."""
 
     NONE = "none"  # None is measured: data are alike, no peer trains, or the mode is not `sparse`.
-    UNCORRECTED = "uncorrected"  # They differ, but too few members vote for the correction.
     CORRECTED = "corrected"  # Some members' data differ, and the swarm corrects for that.
+    AWAITS_FREEZE = "awaits-freeze"  # It will do so once the running statistics are frozen.
+    # The data differ, and this keeps the member from voting for the correction:
+    ONLY_AVERAGES = "only-averages"  # The setting `outer_step`.
+    GAME = "game"  # Its optimizers take turns, as in a GAN.
+    UNKNOWN_OPTIMIZER = "unknown-optimizer"
+    BATCH_STATISTICS = "batch-statistics"  # Of layers that are never frozen.
 
 
 class Verdict(Enum):

@@ -7,6 +7,13 @@ Halfway through a planned run, each member publishes a *final* record. Once thos
 layers are *frozen*: training normalizes with the pooled statistics, and nobody measures any more.
 Only then is the members' mean loss the loss on all data, so that drift can be corrected.
 
+An open-ended run has no half. There, a member publishes its final record once it has lasting drift,
+or sees another's, and all freeze once every current record is final. So a lone creator and a swarm
+with IID data go on measuring, until a member with other data arrives, or a device's data change.
+
+A freeze is for good. A frozen layer is an affine map, and the weights around it adapt to later
+members and data, as they do in a model without normalization.
+
 Source: Zhong et al. 2023, "Making Batch Normalization Great in Federated Deep Learning", arXiv
 2303.06530.
 """
@@ -23,7 +30,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.protocols.api.events import Event, Pause, PauseReason, StepsTaken
-from p2pnode.protocols.api.jobs import PooledStatistics
+from p2pnode.protocols.api.jobs import Drift, PooledStatistics
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
@@ -37,7 +44,8 @@ from p2pnode.protocols.wire.messages import RECORD_TAG_BYTES, RECORD_VECTOR_BYTE
 FREEZE_AT = 0.5
 # At PyTorch's default momentum, statistics then hold only 4 % of their initial values.
 FREEZE_STEPS_MIN = 30
-# Final records are awaited until the ledger has grown by this factor. Not tuned.
+FINALS_MIN = 2  # Of an open-ended run, so that no member freezes the others at its own values.
+# In a planned run, final records are awaited until the ledger has grown by this factor.
 FREEZE_DELAY = 1.2
 # A record is stale once the ledger has grown by this factor, and newer ones exist. Not tuned.
 STALE_GROWTH = 1.25
@@ -77,6 +85,10 @@ class MeasuredPart:
     def rank(self) -> tuple[bool, int, PeerId]:
         """A full table keeps the highest, so that all members keep the same."""
         return self.is_final, self.number, self.author
+
+    def is_fresh(self, entries: int) -> bool:
+        """Return True if it still counts in a ledger with this many entries."""
+        return self.is_final or STALE_GROWTH * self.number >= entries
 
 
 RUNNING_STATISTICS = RecordType(
@@ -137,7 +149,7 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
                 self._update_bytes += len(event.codes)
                 if event.statistics and _is_valid(event.statistics):
                     self._unpublished = event.statistics
-                    is_final = event.may_freeze and self._is_final_due(event.steps)
+                    is_final = event.may_freeze and self._is_final_due(event)
                     if is_final or self._is_record_due:
                         self._publish_own(turn.now, is_final=is_final)
             case Pause(paused=True) if event.reason is not PauseReason.WAITING:
@@ -177,20 +189,25 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
         is_cheap = self._update_bytes >= UPDATE_BYTES_PER_RECORD_BYTE * self._size_bytes
         return is_cheap or self._model.entries >= REFRESH_GROWTH * self._number
 
-    def _is_final_due(self, steps: int) -> bool:
-        """A member that trains alone has nothing to gain from the freeze."""
+    def _is_final_due(self, event: StepsTaken) -> bool:
         pace = self._model.pace
-        due_step = max(FREEZE_AT * pace.plan, FREEZE_STEPS_MIN)
-        return bool(pace.partners) and (steps >= due_step or self._has_quorum(0))
+        if not pace.plan:
+            # One record is enough, because an odd member is the only one to measure its drift.
+            is_wanted = event.drift is Drift.AWAITS_FREEZE or bool(self._finals(0))
+            return is_wanted and event.steps >= FREEZE_STEPS_MIN
+        if not pace.partners:
+            return False  # A member that trains alone has nothing to gain from the freeze.
+        return event.steps >= max(FREEZE_AT * pace.plan, FREEZE_STEPS_MIN) or self._has_quorum(0)
 
     def _publish_own(self, now: float, *, is_final: bool = False) -> None:
         """Publish the latest measurement, unless the freeze has overtaken it."""
         values = self._unpublished
         self._unpublished = b""
         own = self.records_of(self._me)
-        is_too_late = self._model.statistics.is_frozen or self._is_overdue(0)
-        if not values or is_too_late or any(part.is_final for part in own):
+        has_final = any(part.is_final for part in own)
+        if not values or self._is_too_late(has_final=has_final):
             return
+        is_final |= has_final
         number = min(max([self._model.entries, *(part.number + 1 for part in own)]), VERSION_MAX)
         for index in range(self._num_parts):
             piece = values[index * PART_BYTES : (index + 1) * PART_BYTES]
@@ -198,6 +215,13 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
             self._drop_surplus(index)
         self._number = number
         self._update_bytes = 0
+
+    def _is_too_late(self, *, has_final: bool) -> bool:
+        if self._model.statistics.is_frozen:
+            return True
+        if not self._model.pace.plan:
+            return False  # A final record is renewed, because the others' may never come.
+        return has_final or self._is_overdue(0)
 
     # The table
 
@@ -246,15 +270,14 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
         parts = self._parts(index)
         # A number beyond the ledger would make all other records stale.
         newest = min(self._model.entries, max((part.number for part in parts), default=0))
-        fresh = [part for part in parts if part.is_final or STALE_GROWTH * part.number >= newest]
+        fresh = [part for part in parts if part.is_fresh(newest)]
         finals = self._finals(index)
         return finals if 2 * len(finals) >= len(fresh) else fresh
 
     @property
     def _expected(self) -> int:
-        """The number of final records that make a part complete."""
-        pace = self._model.pace
-        return min(self._authors_max, 1 + len(pace.partners)) if pace.plan else VERSION_MAX
+        """The number of final records that make a part complete in a planned run."""
+        return min(self._authors_max, 1 + len(self._model.pace.partners))
 
     def _has_quorum(self, index: int) -> bool:
         return 2 * len(self._finals(index)) >= self._expected
@@ -264,7 +287,12 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
         return self._has_quorum(index) and self._model.entries > FREEZE_DELAY * median_high(numbers)
 
     def _is_complete(self, index: int) -> bool:
-        return len(self._finals(index)) >= self._expected or self._is_overdue(index)
+        finals = len(self._finals(index))
+        if self._model.pace.plan:
+            return finals >= self._expected or self._is_overdue(index)
+        # A member that trains renews its record before that becomes stale.
+        current = sum(part.is_fresh(self._model.entries) for part in self._parts(index))
+        return finals >= max(FINALS_MIN, current)
 
 
 def _unpack(values: bytes) -> NDArray[np.float32]:

@@ -100,7 +100,6 @@ class LedgerMode(LearningMode):
             self.replicator, self.rounds, limits, entry_bytes=code.entry_bytes, now=now
         )
         self._catch_up_goal = CatchUpGoal(self.replicator)
-        self._is_caught_up = False
         self._has_lost_peer = False  # Since the last `_advance`. That may change the terms.
 
     # Events from the local node
@@ -209,8 +208,9 @@ class LedgerMode(LearningMode):
         model.has_finished = rounds.has_finished
 
         rounds.follow_links(turn)
-        if not self._is_caught_up:
-            self._is_caught_up = self.jobs.has_applied(self._catch_up_goal.entries(turn.now))
+        if not rounds.throttle.has_caught_up:
+            goal = self._catch_up_goal.entries(turn.now)
+            rounds.throttle.has_caught_up = self.jobs.has_applied(goal)
         self.jobs.step(turn)
 
     def _pass_on_events(self, now: float) -> None:
@@ -285,7 +285,7 @@ class LedgerMode(LearningMode):
             held_back=rounds.hold_reason,
             paused=not rounds.is_swarm_training,
             settled=self.settled,
-            caught_up=self._is_caught_up,
+            caught_up=self.rounds.throttle.has_caught_up,
             diverged=replicator.anti_entropy.diverged,
             compacted_entries=ledger.entries - ledger.uncompacted_entries,
             compactions=ledger.compactions,

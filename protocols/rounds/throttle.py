@@ -5,9 +5,9 @@ time. A node that has not published since it started also waits for the checkpoi
 fetching, unless it can exchange entries with another peer.
 
 In `sparse` mode a node can instead *withhold* entries: it keeps training, and its next update
-includes all steps since the last. It does so after a start or an *outage*, the loss of its last
-link, until it has compared ledgers with a peer. Updates that it made alone would conflict with the
-peers' history, and cost a checkpoint.
+includes all steps since the last. It does so after a start, until it has what its first peers had.
+It also does after an *outage*, the loss of its last link, until it has compared ledgers with a
+peer. Updates that it made alone would conflict with the peers' history, and cost a checkpoint.
 
 Peers' claims are unverified, so none of these rules lets a peer stop a node indefinitely.
 """
@@ -28,7 +28,11 @@ BEHIND_S = 2.0  # A lag counts once it has lasted this long, because a busy peer
 
 
 class Throttle:
-    """Applies the rules in the module docstring. It only reads `replicator`."""
+    """Applies the rules in the module docstring. It only reads `replicator`.
+
+    Attributes:
+        has_caught_up: Set once the sum holds what this node's first peers had; see `catch_up`.
+    """
 
     def __init__(
         self,
@@ -38,6 +42,7 @@ class Throttle:
         *,
         now: float,
     ) -> None:
+        self.has_caught_up = False
         self._settings = settings
         self._limits = limits
         self._replicator = replicator
@@ -136,9 +141,11 @@ class Throttle:
     @property
     def withholds_until(self) -> float:
         """A starting node's model may be stale, so its update might repeat the peers' progress."""
-        if not self._settings.trains_without_entries or self._replicator.has_agreed:
+        if not self._settings.trains_without_entries:
             return NEVER
         grace_ends_at = self._started_at + self._limits.startup_grace_s
+        if self._replicator.has_agreed:
+            return NEVER if self.has_caught_up else grace_ends_at
         return max(grace_ends_at, self._outage_since + self._limits.outage_s_max)
 
     def hold_reason(self, *, is_paused: bool, waits_for_links: bool) -> HoldReason | None:

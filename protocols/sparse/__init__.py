@@ -12,15 +12,15 @@ Vocabulary (docs/reference/glossary.md has more):
 * The *sum* is the integer total of all entries. The shared model is the initial weights plus the
   sum, in units of 2^-24.
 * A *fragment* is a part of an update that is published at one step.
-* A member's *averaging weight* is its coefficient in the swarm's mean. The *gain* is the outer
-  learning rate, and a member's *share* is the product of the two.
+* A member's *averaging weight* is its coefficient in the swarm's mean. Its *share* is that
+  weight, corrected for its speed if the members' data differ.
 * An entry's *size*, in the ledger, is its L1 norm.
 * A round's *stride* is how far its steps have moved the weights, corrected for their number.
 
 Reading order:
 
 1. Publishing and applying updates: `model`.
-2. How much to publish, and how often: `outer_step`, `sync_interval`.
+2. How much to publish, and how often: `outer_step`, `momentum`, `sync_interval`.
    If members' data differ: `drift`.
 3. Compression: `code`, `scales`, `quantization`.
 4. When an author drops a round: `stride`.

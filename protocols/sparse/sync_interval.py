@@ -24,11 +24,12 @@ from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
 ROUND_STEPS = 30  # The shortest round of an open-ended run, or of a long plan.
-FIRST_ROUND_STEPS = 5  # Of an open-ended run. Every second round adds a step.
+FIRST_ROUND_STEPS = 4  # Of an open-ended run. Every second round adds a step.
+AUTHORS_PER_FIRST_STEP = 4  # A crowd's short rounds would be too much traffic.
 PLANNED_ROUNDS = 100  # A short plan has shorter rounds, so that there is room for this many.
 PLANNED_ROUNDS_MIN = 25
-# Until its updates have had room for each parameter four times, a member's remainder is no noise,
-# but much of what it has learned. Not tuned.
+# Until its updates have had room for each parameter four times, a member's remainder may hold
+# much of what it has learned. Not tuned.
 UPDATES_MIN = 4 * COMPRESSION_RATIO
 LAST_ROUND_FRACTION_MAX = 0.02
 FRAGMENTS_MAX = 5
@@ -63,7 +64,8 @@ def open_round_steps(*, rounds: int, authors: int) -> int:
     A young model changes everywhere at once, while an update holds only a part of that change. So a
     small swarm starts with short rounds.
     """
-    return min(ROUND_STEPS, max(FIRST_ROUND_STEPS, authors) + rounds // 2)
+    first_steps = max(FIRST_ROUND_STEPS, authors // AUTHORS_PER_FIRST_STEP)
+    return min(ROUND_STEPS, first_steps + rounds // 2)
 
 
 def earliest_step(

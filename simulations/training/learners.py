@@ -310,7 +310,6 @@ class Learners:
                 only_averages=scenario.outer_step == AVERAGE,
                 budget=self._budgets[row],
                 receives_sums=receives_sums,
-                is_planned=scenario.is_planned,
             )
         spsa = SpsaModel(model, self.scalars, swarm_digest(SWARM), log)
         return ZerothOrderModel(

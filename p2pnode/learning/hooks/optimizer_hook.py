@@ -3,6 +3,8 @@
 After the step would be too late: each member's Adam scales its gradients differently, so steps that
 cancel do not mean that gradients cancel. For the same reason, the variate is converted into a
 gradient with one number per tensor. That number is known for SGD, RMSprop and the Adam family.
+Only parameters with far smaller gradients than their tensor's get less, because an adaptive
+optimizer would turn their correction into far too long steps.
 
 The hook runs after clipping, accumulation and the noise of a privacy budget, and needs no result
 from a GPU. Source: `protocols.sparse.drift`.
@@ -31,12 +33,15 @@ from p2pnode.learning.running_statistics import GradientClipper, is_frozen
 from p2pnode.protocols.encoding.tensors import State, is_sharded, parameters_of, state_of
 
 KNOWN_OPTIMIZERS = (SGD, RMSprop, Adam, AdamW, NAdam, RAdam)
-KNOWN_SHARE_MIN = 0.9  # Of the parameters, for `can_correct`. Not tuned.
+KNOWN_SHARE_MIN = 0.9  # Of the parameters, for `knows_optimizers`. Not tuned.
 # A scheduler's base rate counts as the peak once the rate has reached this fraction of it. Some
 # schedules have a base of 1, and never come near it.
 BASE_RATE_FRACTION_MIN = 0.005
 # A step of L-BFGS with fewer iterations finds too little curvature by itself. Not tuned.
 RESTART_ITERATIONS_MIN = 5
+# A correction moves no parameter by more than this multiple of its drift. With 4, the weights of an
+# autoencoder's dead units oscillated; with 2, sites with two classes each lost three points.
+AMPLIFICATION_MAX = 3.0
 NORMS_MAX = 30  # Only these first steps count toward the steadiness, or long rounds would lack it.
 
 _Group = dict[str, Any]
@@ -102,14 +107,19 @@ class OptimizerHook(StepHook):
         return self._games.is_game
 
     @property
+    def knows_optimizers(self) -> bool:
+        """True if nearly all gradients can be corrected, as far as the steps so far show."""
+        sizes = {name: value.numel() for name, value in self.parameters.items()}
+        known = sum(size for name, size in sizes.items() if name in self._peak_rates)
+        return known >= KNOWN_SHARE_MIN * sum(sizes.values())
+
+    @property
     def can_correct(self) -> bool:
-        """True if a correction would help, as far as the steps so far show.
+        """True if a correction would help.
 
         With batch statistics it does harm: the mean of the members' losses is not the pooled loss.
         """
-        sizes = {name: value.numel() for name, value in self.parameters.items()}
-        known = sum(size for name, size in sizes.items() if name in self._peak_rates)
-        return known >= KNOWN_SHARE_MIN * sum(sizes.values()) and not self._has_batch_statistics
+        return self.knows_optimizers and not self._has_batch_statistics
 
     def gradient_scale(self) -> float:
         """Return the mean gradient that moves a parameter by 1 in a step at the highest rate.
@@ -209,14 +219,15 @@ class OptimizerHook(StepHook):
             self.corrected.add(name)
             if name not in correction.drift:
                 continue
+            if not (isinstance(optimizer, SGD) or optimizer.state.get(parameter)):
+                continue  # An adaptive optimizer has no scale before its first step.
             if name not in correction.scales:
-                if not (isinstance(optimizer, SGD) or optimizer.state.get(parameter)):
-                    continue  # An adaptive optimizer has no scale before its first step.
                 correction.scales[name] = _gradient_per_step(optimizer, group, parameter)
             scale = correction.scales[name].to(gradient.device)
             scale = scale if loss_scale is None else scale * loss_scale.to(gradient.device)
             drift = correction.drift[name].to(gradient.device)
             correction.drift[name] = drift  # One upload per round, if the model has been moved.
+            scale = scale * _relative_scales(optimizer.state.get(parameter, {}), group)
             gradient.detach().addcmul_(drift, scale, value=1 / peak_rate)
 
     def _measure_and_clip(
@@ -294,6 +305,15 @@ def _is_for_graphs(group: _Group) -> bool:
     """A CUDA graph would replay a stale correction, and reading its rate waits for the GPU."""
     rate = group.get("lr")
     return bool(group.get("capturable")) or (isinstance(rate, Tensor) and not rate.is_cpu)
+
+
+def _relative_scales(state: dict[str, Tensor], group: _Group) -> Tensor | float:
+    """Return the factor on each parameter's correction that keeps it to `AMPLIFICATION_MAX`."""
+    moments = state.get("exp_avg_sq", state.get("square_avg"))
+    if moments is None:
+        return 1.0
+    divisors: Tensor = moments.float().sqrt().add_(group["eps"])
+    return divisors.mul_(AMPLIFICATION_MAX / divisors.mean()).nan_to_num_().clamp_(max=1)
 
 
 def _gradient_per_step(optimizer: Optimizer, group: _Group, parameter: Tensor) -> Tensor:

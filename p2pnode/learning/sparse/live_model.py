@@ -6,7 +6,7 @@
 
 Between two steps, the parameters are changed in place. They *lack* a change if it came at another
 time, or is too small for their precision. So a model usually needs two further copies: the initial
-weights and the sum.
+weights and the sum. Outer momentum adds the shared model's recent moves.
 
 Source for the rounding: master weights (Micikevicius et al. 2018, Mixed Precision Training).
 """
@@ -137,6 +137,7 @@ class LiveModel(SparseModel):
         self._lacking = {}
         self._outdated = {}
         self._residual = None
+        self._recent_moves = None
         self._progress.zero_()
 
     def reset_to(self, weights: Model) -> None:
@@ -147,13 +148,13 @@ class LiveModel(SparseModel):
         self.attach(local)
         self.measure()
 
-    def restart_at(self, first: int, progress: Tensor, lead: Tensor, residual: Tensor) -> None:
+    def restart_at(self, first: int, progress: Tensor, kept: Tensor, residual: Tensor) -> None:
         if not self.is_attached:
             return
         if self._residual is None:
             self._residual = torch.zeros_like(self.base, dtype=self.short_lived_dtype)
         stored = self._residual[first : first + len(progress)]
-        change = lead - progress
+        change = kept - progress
         self._add_to_local(first, change + stored)  # The host's parameters lack the residual.
         stored.copy_(residual)  # This may round it.
         self._record_progress(first, change.add_(stored))

@@ -146,7 +146,6 @@ def trainer_settings(
     return TrainerSettings(
         task=task,
         init_seed=init_seed(config.swarm),
-        is_planned=bool(config.steps),
         resume=store.checkpoints.newest_path,
         mode=AUTO if may_choose else config.mode_spec.trains,
         swarm=swarm_digest(config.swarm),

@@ -124,7 +124,7 @@ class TaskSession(Session):
         )
         settings = _with_resolved_mode(settings, task)
         given_loss = task.loss
-        task = task_for_mode(task, settings.mode, is_planned=settings.is_planned)
+        task = task_for_mode(task, settings.mode)
         if task.loss is not given_loss and settings.task not in (*BUILT_IN, *BUILT_IN.values()):
             self.warnings.append(LOSS_REPLACED)
         learner_type = learner_for(settings.mode)

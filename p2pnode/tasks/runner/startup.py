@@ -149,7 +149,7 @@ def make_baseline(
     """
     model = data.task.model
     twin = make(settings.task, replace(data.shard), settings.init_seed, directory=directory)
-    twin = task_for_mode(twin, settings.mode, is_planned=settings.is_planned)
+    twin = task_for_mode(twin, settings.mode)
     trained = {id(parameter) for parameter in trained_parameters(model)}
     if any(id(parameter) in trained for parameter in twin.model.parameters()):
         raise ConfigError(

@@ -28,6 +28,7 @@ class SparseTaskLearner(SparseLearner):
     host: TaskHost
     _is_timed = True
     _has_begun = False
+    _was_joining = False  # In the latest job.
 
     def use_virtual_time(self, *, step_s: float) -> None:
         """Assume this duration of a step, instead of measuring it."""
@@ -55,6 +56,7 @@ class SparseTaskLearner(SparseLearner):
         with self.model.between_steps():
             self._follow_statistics(job.statistics or self.pooled_statistics)
             self.resumption.resume(is_replayed=True)
+            self._drop_early_progress(job)
         steps = self.steps_for(job)
         if not job.is_finishing:
             host.local.skip_to(rounds.first_counted_step(job))
@@ -86,12 +88,22 @@ class SparseTaskLearner(SparseLearner):
             ends.append(earliest)
         return int(max(0, min(ends) - taken))
 
+    def _drop_early_progress(self, job: TakeSteps) -> None:
+        """Discard a newcomer's steps from before it had the swarm's model.
+
+        They repeat what the swarm has learned first, so they would overshoot. A loop never takes
+        such steps, because `join` waits for the model.
+        """
+        if self._was_joining and job.count and not self.model.is_alone:
+            self.rounds.discard_progress()
+        self._was_joining = not (job.count or job.plan or self.authors.published_steps)
+
     def _filling_cycle(self, job: TakeSteps) -> TakeSteps:
         fitting = min(ROUND_STEPS, int(job.cycle_s / self.rounds.step_s))
         return replace(job, round_steps=max(fitting, job.round_steps or ROUND_STEPS))
 
     def _part_steps(self, job: TakeSteps) -> int:
-        if not (job.peers or job.links):
+        if job.count and not (job.peers or job.links):
             return ROUND_STEPS
         round_steps = min(ROUND_STEPS, job.plan / PLANNED_ROUNDS or job.round_steps)
         worthwhile = int(PART_S_MIN / self.rounds.step_s) if self._is_timed else 0

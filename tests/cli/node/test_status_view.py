@@ -257,11 +257,11 @@ def test_shows_ledger_counts_digests_and_alerts() -> None:
         assert f"[{code}]" in text
 
 
-@pytest.mark.parametrize("drift", ["none", "uncorrected", "corrected"])
+@pytest.mark.parametrize("drift", ["none", "awaits-freeze", "game", "corrected"])
 def test_drift_is_shown_if_there_is_any(drift: str) -> None:
     text = text_with(2, mode="sparse", ledger={}, drift=drift)
     assert ("drift" in text) == (drift != "none")
-    assert ("BatchNorm" in text) == (drift == "uncorrected")
+    assert ("BatchNorm" in text) == (drift == "awaits-freeze")
 
 
 def test_a_node_in_conflict_is_not_shown_as_in_sync() -> None:

@@ -111,7 +111,7 @@ def test_plain_averaging_misses_it() -> None:
     for member in members:
         member.learner.outer_step.only_averages = True
     train(members, 200)
-    assert states(members) == {Drift.UNCORRECTED}
+    assert states(members) == {Drift.ONLY_AVERAGES}
     assert error(members) > 2 * ERROR_MAX
 
 
@@ -181,10 +181,12 @@ def test_the_last_member_trains_without_a_correction() -> None:
 
 
 @pytest.mark.quality
-def test_one_odd_member_begins_the_correction() -> None:
+def test_one_odd_member_begins_the_correction(monkeypatch: pytest.MonkeyPatch) -> None:
     members = [*(Member(number, 0) for number in range(4)), Member(4, 1)]
-    for member in members[:4]:
-        member.learner.outer_step.only_averages = True  # They never vote.
+    odd_rule = members[4].learner.outer_step
+    measured = outer_step.OuterStep.has_drift.fget
+    only_odd = property(lambda rule: rule is odd_rule and measured(rule))
+    monkeypatch.setattr(outer_step.OuterStep, "has_drift", only_odd)
     train(members, 200)
     assert states(members) == {Drift.CORRECTED}
     assert error(members) < ERROR_MAX
@@ -256,7 +258,7 @@ def test_one_member_cannot_interrupt_the_correction() -> None:
 
 
 @pytest.mark.quality
-def test_false_step_counts_do_not_inflate_the_momentum() -> None:
+def test_false_step_counts_do_not_inflate_the_usual_steps() -> None:
     *honest, malicious = members = different(4)
     train(members, 50)
     code = malicious.model.code
@@ -278,7 +280,7 @@ def test_false_step_counts_do_not_inflate_the_momentum() -> None:
 def test_members_with_an_unknown_optimizer_keep_the_outer_step() -> None:
     members = different(2, optimizer=partial(torch.optim.Adagrad, lr=0.1))
     train(members, 100)
-    assert states(members) == {Drift.UNCORRECTED}
+    assert states(members) == {Drift.UNKNOWN_OPTIMIZER}
 
 
 @pytest.mark.quality

@@ -630,3 +630,26 @@ def test_steadiness_is_the_fraction_of_steps_with_an_unscaled_gradient(watch: Wa
         optimizer.step()
     assert hook.take_steadiness() == pytest.approx(2 / 8)
     assert math.isnan(hook.take_steadiness())
+
+
+@pytest.mark.parametrize("kind", [Adam, RMSprop])
+@pytest.mark.parametrize("slope", [0.0, 1e-4])
+def test_a_parameter_with_tiny_gradients_follows_its_drift_without_racing(
+    model: Slope, watch: Watch, kind: type[Optimizer], slope: float
+) -> None:
+    """An adaptive optimizer would move it by the whole learning rate, however small its drift."""
+    hook = watch(model)
+    optimizer = kind(model.parameters(), RATE)
+    inputs = torch.tensor([1.0, 1.0, 1.0, slope])
+    drift = torch.tensor([0.0, 0.0, 0.0, RATE / 100])
+    for step in range(200):
+        if step == 100:
+            hook.correct(Correction({"weight": drift}))
+        before = model.weight.detach().clone()
+        optimizer.zero_grad()
+        model(inputs * (-1) ** step).backward()
+        optimizer.step()
+        if step == 197:
+            start = before
+    moved = float(start[-1] - before[-1]) / 2  # Its own gradients cancel in two steps.
+    assert RATE / 100 < moved < RATE / 10

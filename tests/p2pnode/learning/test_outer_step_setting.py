@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -10,6 +11,7 @@ from p2pnode import Config
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.sparse.learner import SparseLearner
+from p2pnode.protocols.sparse.model import Portion
 from p2pnode.protocols.sparse.outer_step import OuterStep
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.tasks.runner.session import TaskSession
@@ -30,19 +32,20 @@ def test_reaches_the_learner_of_a_node(outer_step: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("outer_step", ["auto", "average"])
-def test_simulated_members_that_average_have_no_gain(
+def test_simulated_members_that_average_have_no_momentum(
     outer_step: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    members: set[OuterStep] = set()
-    begin_round = OuterStep.begin_round
+    leads = []
+    choose = OuterStep.choose
 
-    def record(member: OuterStep) -> None:
-        members.add(member)
-        begin_round(member)
+    def record(*arguments: Any, **keywords: Any) -> Portion:
+        portion = choose(*arguments, **keywords)
+        leads.append(portion.lead)
+        return portion
 
-    monkeypatch.setattr(OuterStep, "begin_round", record)
+    monkeypatch.setattr(OuterStep, "choose", record)
     CheckedSimulation(Scenario(nodes=3, seconds=4, start_s=0.1, outer_step=outer_step)).run()
-    assert (max(member.gain for member in members) == 1) == (outer_step == "average")
+    assert any(leads) == (outer_step == "auto")
 
 
 @pytest.mark.parametrize("mode", ["models", "modest", "scalars"])

@@ -174,7 +174,7 @@ def test_gradients_are_clipped_only_after_the_freeze(kind: Any) -> None:
         frozen(model)
         clipped = [norm_in_step(norm) for norm in (1, 100, 100)]
         assert hook.can_correct == (kind is torch.optim.SGD)
-    assert clipped == pytest.approx([1, CLIP_FACTOR * 2.5, CLIP_FACTOR * 2.5])
+    assert clipped == pytest.approx([1, CLIP_FACTOR * 2.5, CLIP_FACTOR * 2.5 * 1.02])
 
 
 def test_clipping_after_a_restart_ignores_the_overflows_of_a_loss_scale() -> None:
@@ -188,6 +188,21 @@ def test_clipping_after_a_restart_ignores_the_overflows_of_a_loss_scale() -> Non
     norms = [3.0] * (USUAL_NORM_STEPS - 1) + [math.inf]
     assert [clipped(norm, 1024) for norm in norms] == norms
     assert clipped(100.0, 512) == pytest.approx(CLIP_FACTOR * 3)
+
+
+def test_the_clipping_norm_rises_for_new_data_and_never_collapses() -> None:
+    clipper = GradientClipper()
+
+    def last_of(norm: float, steps: int) -> float:
+        for _ in range(steps):
+            gradient = torch.tensor([norm])
+            clipper.on_gradients([gradient], gradient.norm(), clips=True)
+        return float(gradient)
+
+    last_of(1.0, USUAL_NORM_STEPS)
+    last_of(0.0, 500)
+    assert last_of(10.0, 1) == pytest.approx(CLIP_FACTOR)
+    assert last_of(10.0, 100) == 10
 
 
 def test_other_weights_are_scored_with_statistics_of_their_own() -> None:

@@ -23,9 +23,6 @@ from tests.support.ledgers import log_of
 
 SEED = 1
 MEMBERS = 2
-NEEDS_SLOW_START = pytest.mark.xfail(
-    strict=True, reason="see Special cases in docs/design/learning.md"
-)
 LEARNERS = {
     "daemon": daemon_learner,
     "loop": loop_learner,
@@ -165,7 +162,7 @@ def train(learner: SparseLearner, steps: int) -> None:
     [
         ("rents", 1.01),
         ("house-prices", 1.01),
-        pytest.param("short-run", 1.0, marks=[pytest.mark.quality, NEEDS_SLOW_START]),
+        pytest.param("short-run", 1.0, marks=pytest.mark.quality),
     ],
 )
 def test_the_shared_model_matches_training_alone(name: str, error_max: float) -> None:

@@ -265,7 +265,6 @@ def test_peers_give_an_empty_update_no_weight(pair: tuple[TableLoop, TableLoop])
         return publish(count, header, portion)
 
     peer.learner.model.publish = recording
-    peer.learner.outer_step.only_averages = True  # Without a gain, its share is its weight.
     for factor in (1, 300, 1):
         ours.rate = lambda step, factor=factor: factor * RATE
         ours.train_with(peer, rounds=1)

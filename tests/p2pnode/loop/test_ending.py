@@ -94,9 +94,9 @@ def test_leaves_a_peer_that_trains_on_after_delivering_the_remainder(
     assert capsys.readouterr().err.count(str(outcome)) == 1
     assert ours.swarm.close() is outcome
 
-    # One of two members publishes between an eighth and a half, depending on their agreement.
+    # One of two members publishes half.
     received = peer.swarm.model.get_parameter("unused").detach()
-    train_until((peer,), lambda: received > 0.25 / 10, "the remainder")
+    train_until((peer,), lambda: received > 0.25 / 3, "the remainder")
 
 
 @pytest.mark.long

@@ -81,6 +81,7 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
         },
         "630",
     ),
+    AlertCode.DRIFT_UNCORRECTED: ({"drift": Drift.UNKNOWN_OPTIMIZER}, "optimizer"),
     AlertCode.MODEL_DIFFERS: ({"model_differences": {"eve": "eps is 1 there"}}, "eps is 1 there"),
     AlertCode.HARMFUL_PEER: ({"harmful": ["eve"]}, "eve"),
     AlertCode.PEER_FAULTS: ({"faults": {"forged offer": 2}}, "forged offer"),
@@ -173,6 +174,13 @@ def test_unequal_plans_need_no_note_with_similar_data_or_a_privacy_budget() -> N
         {"progress": [planning("a", 300), planning("b", 630)]},
     ):
         assert status_with(**fields | change).alerts == ()
+
+
+def test_each_obstacle_to_the_drift_correction_has_its_own_reason_and_remedy() -> None:
+    healthy = {Drift.NONE, Drift.CORRECTED, Drift.AWAITS_FREEZE}
+    assert not any(status_with(drift=drift).alerts for drift in healthy)
+    alerts = [status_with(drift=drift).alerts[0] for drift in set(Drift) - healthy]
+    assert len({each.message for each in alerts}) == len({each.hints for each in alerts}) == 4
 
 
 def test_a_split_raises_one_alert() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.jobs import PooledStatistics, Terms
+from p2pnode.protocols.api.jobs import Drift, PooledStatistics, Terms
 from p2pnode.protocols.api.saved_state import decode_saved_state, encode_saved_state
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.records import running_statistics
@@ -29,6 +29,7 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import RecordKind, Records
 from p2pnode.protocols.wire.signatures import sign_record
 from tests.support.core import SCOPE, identity
+from tests.support.fake_ledgers import TINY, LedgerNode
 from tests.support.planned_loops import PLAN, POLL_S, Loop, planned_swarm, run_to_end
 from tests.support.swarm import Swarm
 
@@ -283,3 +284,69 @@ def test_malformed_statistics_are_a_fault(fields: dict[str, Any]) -> None:
     forge(swarm, 1, 0, **fields)
     swarm.run(0.1)
     assert len(swarm.faults) == 1
+
+
+# Open-ended runs
+
+
+class Device(LedgerNode):
+    """Has no plan, and measures the mean and the variance `(its number, 1)`."""
+
+    drift = Drift.NONE
+    ticks_at_once_max = 3
+    steps = 0
+    pooled = PooledStatistics()
+
+    def make_core(self, **options: Any) -> Core:
+        return super().make_core(other_modes=[RunningStatisticsSettings(1)], **options)
+
+    def start_job(self, job: Any) -> None:
+        if isinstance(job, fx.Apply) and job.statistics:
+            self.pooled = job.statistics
+        super().start_job(job)
+
+    def make_entries(self, terms: Terms) -> ev.StepsTaken:
+        self.steps += 5
+        measured = {"statistics": packed((self.number, 1)), "steps": self.steps}
+        return replace(super().make_entries(terms), drift=self.drift, **measured)
+
+
+def devices(count: int) -> Swarm:
+    members = [Device() for _ in range(count)]
+    for member in members:
+        member.options = {"sparse": TINY, "cycle_s": 0.25}
+    return Swarm.started(members)
+
+
+def run_to_step(swarm: Swarm, steps: int) -> None:
+    swarm.run_until(lambda: swarm[0].steps >= steps, step_s=POLL_S)
+
+
+def test_devices_measure_until_one_has_lasting_drift() -> None:
+    swarm = devices(3)
+    run_to_step(swarm, 200)
+    assert not any(member.pooled.is_frozen for member in swarm.members)
+    swarm[2].drift = Drift.AWAITS_FREEZE
+    run_to_step(swarm, 250)
+    assert {member.pooled for member in swarm.members} == {PooledStatistics(packed((1, 2)), True)}
+
+
+def test_a_device_whose_partner_has_vanished_keeps_measuring() -> None:
+    swarm = devices(2)
+    run_to_step(swarm, 100)
+    swarm.stop(1)
+    swarm[0].drift = Drift.AWAITS_FREEZE
+    run_to_step(swarm, 400)
+    assert not swarm[0].pooled.is_frozen
+    assert swarm[0].pooled.values in (b"", packed((0, 1)))
+
+
+def test_one_device_cannot_freeze_the_others_at_its_own_values() -> None:
+    swarm = devices(4)
+    run_to_step(swarm, 10)
+    forge(swarm, 3, 0, is_final=True, values=packed((1e9, 0)))
+    run_to_step(swarm, 20)
+    assert not swarm[0].pooled.is_frozen
+    run_to_step(swarm, 100)
+    assert swarm[0].pooled.is_frozen
+    assert np.frombuffer(swarm[0].pooled.values, "<f4")[0] == 1.5

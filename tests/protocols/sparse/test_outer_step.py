@@ -1,17 +1,17 @@
-"""The gain follows the members' agreement, and the weights follow their data and speed."""
+"""Shares follow the members' data and speed, and drift is told from an optimizer's momentum."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 import pytest
 import torch
 from torch import nn
+from torch.testing import assert_close
 
 from p2pnode.protocols.sparse.code import UpdateHeader
-from p2pnode.protocols.sparse.model import UNIT, Portion
-from p2pnode.protocols.sparse.outer_step import SHARE_MIN, WARMUP_ROUNDS, OuterStep
+from p2pnode.protocols.sparse.model import UNIT, Lead, Portion
+from p2pnode.protocols.sparse.outer_step import SHARE_MIN, OuterStep
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from tests.support.learners import sparse_model_of
 
@@ -55,30 +55,28 @@ def test_a_lone_member_publishes_everything() -> None:
     assert member.run(1, theirs=0) == member.choose(0) == Portion(release=1, share=1)
 
 
-@pytest.mark.parametrize(("members", "limit"), [(2, 2), (4, 4), (16, 8), (100, 20)])
-def test_gain_rises_to_its_limit_while_members_agree(members: int, limit: float) -> None:
-    member = Member([0] * (members - 1))
-    assert members * member.run(1).share < 1.5 + limit / WARMUP_ROUNDS
-    portion = member.run(WARMUP_ROUNDS)
-    assert members * portion.share == pytest.approx(limit)
-    assert portion.release == pytest.approx(0.7 * math.sqrt(8) / limit)
+@pytest.mark.parametrize(("steps", "release"), [(1, 0.25), (2, 0.5), (4, 1), (STEPS, 1)])
+def test_very_short_rounds_release_less(steps: int, release: float) -> None:
+    portion = Member([0] * 3).choose(steps)
+    assert (portion.release, portion.share) == (release, 1 / 4)
 
 
-def test_gain_backs_off_when_training_undoes_the_peers_updates() -> None:
-    member = Member([0] * 15)
-    before = member.run(WARMUP_ROUNDS)
-    after = member.run(3, own=-1)
-    assert member.outer_step.gain < 1.5
-    assert after.share * after.release < before.share * before.release / 2
-    assert member.run(WARMUP_ROUNDS).share == pytest.approx(before.share)
+def test_momentum_ends_while_training_undoes_the_peers_updates() -> None:
+    member = Member([0] * 3)
+    member.model.probed_moves = lambda: member.direction  # It publishes nothing that would be kept.
+    assert member.run(10).lead.factor == pytest.approx(0.75, abs=0.05)
+    assert member.run(20, own=-1).lead.factor == 0
 
 
-def test_disagreeing_members_average_their_progress() -> None:
-    assert Member([0] * 3).run(30, theirs=-1) == Portion(release=1, share=1 / 4)
-
-
-def test_rounds_without_peer_updates_do_not_count_as_disagreement() -> None:
-    assert Member([0] * 3).run(WARMUP_ROUNDS, theirs=0).share == pytest.approx(1)
+def test_an_update_moves_the_local_model_ahead() -> None:
+    model = Member([]).model
+    portion = Portion(lead=Lead(factor=0.5, decay=0.25))
+    model.publish(model.code.slices, UpdateHeader(), portion)
+    model.add_sum(torch.full_like(model.sums.values, 1 << 20).long(), {})
+    model.publish(model.code.slices, UpdateHeader(), portion)
+    assert_close(model.local_progress(), torch.full_like(model.base, 0.5 / 16))
+    model.publish(model.code.slices, UpdateHeader(is_empty=True), portion)
+    assert_close(model.local_progress(), torch.full_like(model.base, (0.5 + 0.5 * 0.25) / 16))
 
 
 def test_members_are_weighted_by_their_samples() -> None:
@@ -93,19 +91,10 @@ def test_an_unknown_number_of_samples_counts_as_typical() -> None:
     assert Member([0, 0, 0], samples=500).run(50) == equal
 
 
-def test_speed_is_evened_out_only_while_members_disagree() -> None:
-    assert Member([0]).run(40, speed=1 / 4).share == pytest.approx(1)
-    assert Member([0]).run(40, theirs=-1, speed=1 / 4).share == pytest.approx(1 / 5)
-    assert Member([0]).run(40, theirs=-1, speed=4).share == pytest.approx(4 / 5)
-
-
-def test_the_remainder_is_published_without_gain_as_far_as_members_agree() -> None:
-    agreeing = Member([0] * 3)
-    agreeing.run(WARMUP_ROUNDS)
-    assert agreeing.choose(0) == Portion(release=1, share=1 / 4)
-    disagreeing = Member([0] * 3)
-    disagreeing.run(20, theirs=-1)
-    assert disagreeing.choose(0).share < 1 / 40
+@pytest.mark.parametrize(("speed", "share"), [(1 / 4, 1 / 5), (4, 4 / 5)])
+def test_speed_is_evened_out_only_with_drift(speed: float, share: float) -> None:
+    assert Member([0]).run(40, speed=speed).share == 1 / 2
+    assert Member([0]).run(40, theirs=-1, speed=speed).share == pytest.approx(share)
 
 
 def test_a_brief_run_averages_all_progress_including_the_remainder() -> None:
@@ -125,6 +114,26 @@ def test_a_gradient_scale_changes_a_weight_within_bounds(scale: float, weight: f
         header = UpdateHeader(samples=100, gradient_scale=stated)
         member.outer_step.record_updates(peer, header, 1)
     assert member.outer_step.averaging_weights(100, [usual, odd])[odd] == pytest.approx(weight)
+
+
+@pytest.mark.parametrize("bias", [0, 1])
+def test_an_optimizers_momentum_does_not_count_as_drift(bias: int) -> None:
+    member = Member([0, 0])
+    model = member.model
+    generator = torch.Generator().manual_seed(1)
+    velocities = torch.zeros(2, len(model.local))  # Its own, and its peers'.
+    votes = []
+    for _ in range(100):
+        velocities.lerp_(torch.randn(velocities.shape, generator=generator) / 200, 0.1)
+        model.add_sum((velocities[1] / UNIT).long(), {})
+        model.local.add_(velocities[0] + bias * member.direction)
+        model.measure()
+        member.choose(1)
+        model.sums.values += (model.local_progress() / UNIT).int()
+        model.measure()
+        member.outer_step.begin_round()
+        votes.append(member.outer_step.has_drift)
+    assert any(votes) == bool(bias)
 
 
 @pytest.mark.parametrize("bias", [0, 1])

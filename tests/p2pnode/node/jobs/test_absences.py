@@ -25,7 +25,7 @@ ALONE = TakeSteps(0, 1)
 UPDATE = Apply((EntryRange(log_of(1), 0, b"entry"),))
 
 
-def at(steps: int, drift: Drift = Drift.UNCORRECTED) -> StepsTaken:
+def at(steps: int, drift: Drift = Drift.AWAITS_FREEZE) -> StepsTaken:
     return StepsTaken(0, b"", 1.0, steps=steps, drift=drift)
 
 

@@ -125,7 +125,7 @@ def test_shared_model_with_batch_norm_matches_training_alone(tmp_path: Path) -> 
             take((a, b), (made(a, entry, 1), made(b, entry, 1)))
             entry += a.learner.model.code.slices
         alone.train(steps - alone.local.steps)
-        assert a.evaluate().test_metric > alone.evaluate().test_metric - 0.01
+        assert a.evaluate().test_loss < alone.evaluate().test_loss
 
 
 def save_sum(session: TaskSession, entries: EntryRange, count: int) -> Digest:
