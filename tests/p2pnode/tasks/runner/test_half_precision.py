@@ -45,8 +45,8 @@ def start(directory: Path, task: str, resume: Path | None = None) -> TaskSession
     return TaskSession(settings, directory / "blobs")
 
 
-def publish(session: TaskSession, position: int) -> EntryRange:
-    while (result := session.answer(TakeSteps(position, 1, authors=2))).is_partial:
+def publish(session: TaskSession, position: int, *, authors: int = 2) -> EntryRange:
+    while (result := session.answer(TakeSteps(position, 1, authors=authors))).is_partial:
         pass
     return EntryRange(session.learner.model.log, position, result.codes)
 
@@ -77,7 +77,8 @@ def test_members_in_two_precisions_learn_one_model(tmp_path: Path) -> None:
 
 def test_restart_keeps_the_local_model_in_full_precision(tmp_path: Path) -> None:
     first = start(tmp_path / "a", HALF)
-    entries = (publish(first, 0), publish(start(tmp_path / "b", HALF), 0))
+    # With equal shares, their equal updates would leave the local model as it is.
+    entries = (publish(first, 0), publish(start(tmp_path / "b", HALF), 0, authors=3))
     first.answer(Apply(entries[1:]))
     first.evaluate()  # The baseline catches up.
     first.checkpoint(tmp_path / "checkpoint", {})
