@@ -122,7 +122,7 @@ RUNS: dict[str, Callable[[int], Record]] = {
     # The next three have IID data, and once lost to plain averaging or to training alone.
     "high-rate": partial(
         _scripts,
-        recipe=replace(SHORT, optimizer=partial(SGD, lr=0.2, momentum=0.9)),
+        recipe=replace(SHORT, optimizer=partial(SGD, lr=0.1, momentum=0.9)),
         sites=partial(IID, sizes=[1000] * 4),
     ),
     "autoencoder": partial(_daemons, task=_autoencoder, alpha=0.0, steps=SHORT_PLAN),
