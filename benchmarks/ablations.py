@@ -35,6 +35,7 @@ OUTER = "p2pnode.protocols.sparse.outer_step"
 DRIFT = "p2pnode.protocols.sparse.drift"
 MOMENTUM = "p2pnode.protocols.sparse.momentum"
 HOOK = "p2pnode.learning.hooks.optimizer_hook"
+STEPS = "p2pnode.tasks.training.local_steps"
 VOTE = "p2pnode.learning.sparse.vote"
 STALL_S = 30.0
 
@@ -156,10 +157,11 @@ _disjoint = _scripts(epochs.WORKLOADS["disjoint"])
 ABLATIONS = {
     "momentum": Ablation(_transformer, f"{MOMENTUM}.GAIN_MAX", 1.0),
     "warm-up": Ablation(_transformer, f"{MOMENTUM}.WARMUP_STEPS", 1),
-    "fade": Ablation(_drawn(2, members=4, steps=1500), f"{MOMENTUM}.FADE_STEPS", math.inf),
-    "short-rounds": Ablation(_drawn(50, members=4), f"{OUTER}.FULL_RELEASE_STEPS", 1),
-    "response": Ablation(_drawn(41, steps=200), f"{DRIFT}.RESPONSE_STEPS", 1),
-    "amplification": Ablation(_drawn(12), f"{HOOK}.AMPLIFICATION_MAX", 1e9),
+    "fade": Ablation(_drawn(2, members=4, steps=3000, size=500), f"{MOMENTUM}.FADE_STEPS", math.inf),
+    "short-rounds": Ablation(_drawn(232), f"{OUTER}.FULL_RELEASE_STEPS", 1),
+    "response": Ablation(_drawn(381, steps=100, members=12), f"{DRIFT}.RESPONSE_STEPS", 1),
+    "amplification": Ablation(_drawn(68), f"{HOOK}.AMPLIFICATION_MAX", 1e9),
+    "newcomer": Ablation(_drawn(182), f"{STEPS}.NEWCOMER_WARMUP_STEPS", 1),
     "crowd-release": Ablation(_hundred_start, f"{OUTER}.CROWD_UPDATES", 0),
     "speed": Ablation(_scripts(harm.HONEST["unequal"]), f"{OUTER}.SPEED_RATIO_MAX", 1.0),
     "brief-plan": Ablation(_few_steps, f"{OUTER}.is_brief", lambda _: False),

@@ -201,7 +201,7 @@ class Task:
         clip_norm: If set, gradients are clipped to this total norm.
         schedule: `schedule(age)` returns a factor for the learning rates. `age` counts the swarm's
             steps: it continues after a restart and catches up with the peers' models, so a node
-            that joins late starts at the swarm's rate.
+            that joins late warms up to the swarm's rate, in 20 steps.
         precision: "bf16" or "fp16" to run forward passes and losses under autocast.
         accumulate: Batches per optimizer step.
         collate: `collate(samples)` combines a list of samples into (inputs, targets), for example

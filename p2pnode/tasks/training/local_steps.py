@@ -52,6 +52,9 @@ from p2pnode.user_code.errors import failure_location
 
 LEFT_OUT_MAX = 1000  # More excluded samples point to a fault in the task, not in the data.
 SEARCHES_MAX = 20  # Batches that are searched for a faulty sample.
+# A newcomer has missed the schedule's warm-up, and Adam's first steps move every parameter by the
+# whole learning rate. See docs/design/learning.md.
+NEWCOMER_WARMUP_STEPS = 20
 
 
 class LocalSteps:
@@ -196,7 +199,7 @@ class LocalSteps:
         """
         optimizer = self.optimizer
         if self.task.schedule is not None:
-            self.set_rates(age)
+            self.set_rates(age, min(1.0, (self.steps + 1) / min(age + 1, NEWCOMER_WARMUP_STEPS)))
         if self._wants_closure:
             return self._step_by_closure(optimizer)
         optimizer.zero_grad()

@@ -19,7 +19,7 @@ from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.forward import arguments
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
-from p2pnode.tasks.training.local_steps import LocalSteps
+from p2pnode.tasks.training.local_steps import NEWCOMER_WARMUP_STEPS, LocalSteps
 
 CPU = torch.device("cpu")
 
@@ -106,8 +106,17 @@ def test_schedule_follows_model_age() -> None:
     local = steps_of(task(schedule=lambda age: 0.5 ** (age // 100)))
     local.learn(1, 0)
     assert local.optimizer.param_groups[0]["lr"] == 0.1
-    local.learn(1, 250)
+    local.learn(NEWCOMER_WARMUP_STEPS, 250)
     assert local.optimizer.param_groups[0]["lr"] == pytest.approx(0.025)
+
+
+def test_a_newcomer_warms_up_to_the_swarms_rate() -> None:
+    local = steps_of(task(schedule=lambda age: 1.0))
+    rates = []
+    for age in range(500, 530):
+        local.learn(1, age)
+        rates.append(local.optimizer.param_groups[0]["lr"])
+    assert rates == pytest.approx([0.1 * min(1, step / 20) for step in range(1, 31)])
 
 
 # --- faulty samples -------------------------------------------------------------------------------
