@@ -157,7 +157,10 @@ _disjoint = _scripts(epochs.WORKLOADS["disjoint"])
 ABLATIONS = {
     "momentum": Ablation(_transformer, f"{MOMENTUM}.GAIN_MAX", 1.0),
     "warm-up": Ablation(_transformer, f"{MOMENTUM}.WARMUP_STEPS", 1),
-    "fade": Ablation(_drawn(2, members=4, steps=3000, size=500), f"{MOMENTUM}.FADE_STEPS", math.inf),
+    "unmeasured": Ablation(_lenet, f"{OUTER}.UNMEASURED_UPDATES", 0, minutes=20),
+    "fade": Ablation(
+        _drawn(2, members=4, steps=3000, size=500), f"{MOMENTUM}.FADE_STEPS", math.inf
+    ),
     "short-rounds": Ablation(_drawn(232), f"{OUTER}.FULL_RELEASE_STEPS", 1),
     "response": Ablation(_drawn(381, steps=100, members=12), f"{DRIFT}.RESPONSE_STEPS", 1),
     "amplification": Ablation(_drawn(68), f"{HOOK}.AMPLIFICATION_MAX", 1e9),

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from p2pnode.protocols.api.jobs import Apply, Drift, TakeSteps
 from p2pnode.protocols.sparse import outer_step
 from p2pnode.protocols.sparse.code import UpdateHeader
+from p2pnode.protocols.sparse.model import Lead
 from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
@@ -337,3 +338,15 @@ def test_only_far_from_steady_gradients_lower_a_corrected_share() -> None:
         return rule.choose(header, (), 2, relative_stride=0.01).share
 
     assert [share(each) for each in (math.nan, 0.9, 0.3, 0.05)] == [0.5, 0.5, 0.5, 0.1]
+
+
+@pytest.mark.parametrize(("steadiness", "moves_ahead"), [(0.9, True), (0.05, False)])
+def test_momentum_waits_until_the_gradients_are_known_to_be_steady(
+    steadiness: float, moves_ahead: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outer_step.OuterStep, "_lead", lambda *_: Lead(factor=0.5, decay=0.1))
+    rule = Member(0, 0).learner.outer_step
+    rule.record_steadiness(steadiness)
+    header = UpdateHeader(steps=ROUND_STEPS, is_corrected=True)
+    factors = [rule.choose(header, (), 2).lead.factor for _ in range(9)]
+    assert factors == [*[0.0] * 8, 0.5 if moves_ahead else 0.0]

@@ -236,7 +236,7 @@ def rejoin(model: SparseLedgerModel, values: Tensor, *, authors: int, rounds: in
 @pytest.mark.parametrize(("authors", "verdict"), [(1, Verdict.WORSE), (2, Verdict.GOOD)])
 def test_model_trained_alone_is_kept_only_against_one_other(authors: int, verdict: Verdict) -> None:
     model = node(low, 10)
-    rejoin(model, sum_of(node(lambda: classes(0, 9), 3, number=1)), authors=authors)
+    rejoin(model, sum_of(node(lambda: classes(0, 9), 1, number=1)), authors=authors)
     assert model.learner.guard.verdict is verdict
 
 
