@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from p2pnode.protocols.api.events import Activity
     from p2pnode.protocols.rounds.planned.status import Contribution
     from p2pnode.protocols.spsa.config import ScalarsConfig
+    from p2pnode.protocols.wire.messages import RunKind
     from p2pnode.recipes.prediction import TablePredictions, predict_table
     from p2pnode.simulations.attacks.models import AttackerView
     from p2pnode.simulations.baselines.methods import SynchronousRound
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
     from p2pnode.status.alerts import Alert, AlertCode, Severity
     from p2pnode.status.evaluation import MemberEvaluation, PooledEvaluation, SwarmEvaluation
     from p2pnode.status.node import NodeReport, NodeState, NodeStatus
-    from p2pnode.storage.runs import Run, RunState
+    from p2pnode.storage.runs import Run, RunEnd, RunState
     from p2pnode.tasks.balanced import BalancedCrossEntropy
     from p2pnode.tasks.buffer import SampleBuffer
     from p2pnode.tasks.huggingface import huggingface_task
@@ -82,6 +83,8 @@ __all__ = [
     "PooledEvaluation",
     "Private",
     "Run",
+    "RunEnd",
+    "RunKind",
     "RunState",
     "SampleBuffer",
     "ScalarsConfig",
@@ -141,6 +144,8 @@ _MODULES = {
     "Swarm": "p2pnode.loop.swarm",
     "SwarmEvaluation": "p2pnode.status.evaluation",
     "Run": "p2pnode.storage.runs",
+    "RunEnd": "p2pnode.storage.runs",
+    "RunKind": "p2pnode.protocols.wire.messages",
     "RunState": "p2pnode.storage.runs",
     "list_runs": "p2pnode.loop.swarm",
     "SwarmStatistics": "p2pnode.metadata.statistics",

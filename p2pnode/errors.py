@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from enum import StrEnum
 
 HINT_SEPARATOR = "\n  hint: "
+_HINT_OPENINGS = ("or ", "then ", "then, ", "if ", "unless ", "otherwise", "to ", "for ")
 NO_WINDOWS = "it runs on Linux and macOS; on Windows, install it in WSL 2 (`wsl --install`)"
 
 # Mail and chat programs change an invitation's case and insert separators. These patterns allow
@@ -48,8 +49,14 @@ def did_you_mean(name: str, names: Iterable[str]) -> str:
 
 
 def with_hints(line: str, *hints: str) -> str:
-    """Return a message: what has happened, and then a line for each thing to do about it."""
-    return HINT_SEPARATOR.join([line, *hints])
+    """Return a message: what has happened, and then a line for each thing to do about it.
+
+    A further step begins with "then". Any other hint is an alternative to those before it, and
+    begins with "or", unless it states its own condition.
+    """
+    lines = HINT_SEPARATOR.join([line, *hints]).split(HINT_SEPARATOR)
+    marked = (each if each.startswith(_HINT_OPENINGS) else f"or {each}" for each in lines[2:])
+    return HINT_SEPARATOR.join([*lines[:2], *marked])
 
 
 def split_hints(message: str) -> tuple[str, tuple[str, ...]]:
@@ -182,9 +189,9 @@ class P2PNodeError(Exception):
         self, message: str, *hints: str, code: ErrorCode, subject: str | None = None
     ) -> None:
         # `message` may end with the hints of another error.
-        line, inner_hints = split_hints(message)
+        line, hints = split_hints(with_hints(message, *hints))
         self.headline = redact(line)
-        self.hints = tuple(map(redact, (*inner_hints, *hints)))
+        self.hints = tuple(map(redact, hints))
         super().__init__(with_hints(self.headline, *self.hints))
         self.code = code
         self.subject = None if subject is None else redact(subject)
@@ -246,6 +253,12 @@ def invalid_value(subject: str, problem: str, *hints: str) -> ConfigError:
     return ConfigError(
         f"invalid {subject}: {problem}", *hints, code=ErrorCode.INVALID_VALUE, subject=subject
     )
+
+
+def called_in_fork(call: str, *hints: str, subject: str | None = None) -> ConfigError:
+    """Return the error for a call in a forked process, which lacks the threads of the node."""
+    line = f"{call} in a forked process, such as a worker of a DataLoader or of a web server"
+    return ConfigError(line, *hints, code=ErrorCode.MISPLACED_CALL, subject=subject)
 
 
 def invalid_sample(name: str, problem: str, *hints: str) -> ConfigError:

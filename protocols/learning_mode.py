@@ -7,6 +7,8 @@ deadline. The mode responds by adding effects to the given `Turn`.
 A mode never waits, reads a clock or keeps a turn. To penalize the sender of a message, it raises
 `RemoteError` from `on_message`. To penalize another peer, it appends to `Turn.faults`.
 
+A user's mode need not handle pauses; see `pausing`.
+
 `modes.py` lists the built-in modes, and examples/research/random_walk.py is a small example.
 """
 

@@ -119,7 +119,8 @@ class WakeRule:
         }
 
     def _charge(self, seconds: float) -> None:
-        for peer in filter(self.serves, self._rounds_owed):
+        """A peer pays for a round that it has begun, even if it is satisfied by the end."""
+        for peer in self._rounds_owed:
             if account := self._accounts.get(peer):
                 account.rounds += 1
                 account.seconds += seconds

@@ -67,7 +67,7 @@ SECTIONS = {
     "Training loops": [
         *map(Entry, ("join", "Swarm", "Epoch", "Outcome", "OutcomeReason", "Contribution"))
     ],
-    "Runs": [*map(Entry, ("list_runs", "Run", "RunState"))],
+    "Runs": [*map(Entry, ("list_runs", "Run", "RunKind", "RunEnd", "RunState"))],
     "Callbacks": [
         Entry("integrations.transformers.SwarmCallback"),
         Entry("integrations.lightning.SwarmCallback"),

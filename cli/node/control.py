@@ -200,7 +200,7 @@ def invite(
     seconds = None if expires is None else _parse_lifetime(expires)
     document = request({"do": "invite", "seconds": seconds, "uses": uses}, data_dir, config)
     message = (
-        "pass this to `p2pnode run --join`, or to a script in P2PNODE_JOIN, until "
+        "pass this to `p2pnode run --task TASK --join`, or to a script in P2PNODE_JOIN, until "
         f"{date(document['expires'])}; it admits {counted(document['uses'], 'node')} in all, so "
         "keep it secret"
     )
@@ -334,7 +334,7 @@ def finish(
     from p2pnode.notices import printable
     from p2pnode.protocols.wire.quoting import list_names
     from p2pnode.status.progress import MODELS_DIFFER
-    from p2pnode.storage.runs import read_runs
+    from p2pnode.storage.runs import RunEnd, read_runs
 
     directory = node_directory(data_dir, config)
     answer = _ask_when_ready(directory, {"do": "finish", "force": force})
@@ -343,7 +343,7 @@ def finish(
             time.sleep(RETRY_INTERVAL_S)
             answer = _ask_when_ready(directory, {"do": "finish", "force": True})
     except (NotRunning, ControlError):  # A daemon exits at the end.
-        if not read_runs(directory)[-1].is_final:
+        if read_runs(directory)[-1].end is not RunEnd.FINAL:
             raise
     ending = " with one model" if answer["is_one_model"] else f"; {MODELS_DIFFER}"
     message = f"the run has ended{ending}"

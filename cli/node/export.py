@@ -27,12 +27,13 @@ from p2pnode.storage.directory import (
     unusable_directory,
 )
 from p2pnode.storage.durable import replacing
-from p2pnode.storage.safetensors import read_header, rename
+from p2pnode.storage.safetensors import checksum_tensors, read_header, rename
 
 if TYPE_CHECKING:
     from p2pnode.storage.runs import Run
 
 EXPORT_TIMEOUT_S = 130.0  # Longer than the daemon's own limit, so that its reason is reported.
+CHECKSUM_DIGITS = 12
 PEFT_WEIGHTS = "adapter_model.safetensors"
 # The adapter's name, which a model's keys contain but PEFT's files do not.
 PEFT_ADAPTER_NAME = rb"\.modules_to_save\.\w+|(\.lora_\w+)\.\w+|\.default\b"
@@ -106,6 +107,8 @@ def export(
         result["members"] = members
         listed = (f"{printable(each['name'])} ({each['steps']:,} steps)" for each in members)
         notes.append(f"trained by {', '.join(listed)}")
+    result["checksum"] = checksum_tensors(path)[:CHECKSUM_DIGITS]
+    notes.append(f"members with the same model get the same checksum: {result['checksum']}")
     if is_adapter and path.name == PEFT_WEIGHTS:
         shutil.copyfile(run.directory / ADAPTER_FILE, path.with_name(ADAPTER_FILE))
         rename(path, PEFT_ADAPTER_NAME, rb"\1")
@@ -303,12 +306,21 @@ def _is_replaceable(path: Path) -> bool:
 
 
 def _loading_instructions(path: Path, num_bytes: int, metadata: Mapping[str, str]) -> list[str]:
-    strict = ", strict=False" if metadata.get("partial") else ""  # The task provides the rest.
-    return [
-        f"wrote {path}, {size(num_bytes)}; to use it:",
-        "  from safetensors.torch import load_file",
-        f'  model.load_state_dict(load_file("{path}"){strict})',
-    ]
+    from p2pnode.storage.exports import PARTIAL_KEY, WRAPPED_KEY
+
+    imports = ["from safetensors.torch import load_file"]
+    weights = f'load_file("{path}")'
+    is_partial = PARTIAL_KEY in metadata  # The user's code provides the rest.
+    if WRAPPED_KEY in metadata:  # This function finds the layers inside any wrappers.
+        imports.append("from torch.distributed.checkpoint import state_dict")
+        options = f"state_dict.StateDictOptions(strict={not is_partial})"
+        load = f"state_dict.set_model_state_dict(model, {weights}, options={options})"
+    else:
+        load = f"model.load_state_dict({weights}{', strict=False' if is_partial else ''})"
+    # Without `strict`, a file with other names would load nothing, and report nothing.
+    calls = [f"result = {load}", "assert not result.unexpected_keys"] if is_partial else [load]
+    lines = (f"  {line}" for line in (*imports, *calls))
+    return [f"wrote {path}, {size(num_bytes)}; to use it:", *lines]
 
 
 def _export_checkpoint(directory: Path, path: Path) -> Document:

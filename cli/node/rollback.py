@@ -54,7 +54,7 @@ def order_rollback(data_dir: Path, model: Path) -> Run:
         ) from None
     creator = Identity(load_seed(data_dir))
     order = sign_rollback(creator, old.swarm_id, RollbackOrder(new.id, replaces, digest))
-    new = replace(new, state=old.state, order=old.order + 1, initial_digest=digest)
+    new = replace(new, state=old.state, kind=old.kind, order=old.order + 1, initial_digest=digest)
     save_rollback(new, order)
     save_run(new)
     save_rollback(old, order)

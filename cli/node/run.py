@@ -27,7 +27,7 @@ from p2pnode.cli.node.dashboard import dashboard_process, stop_when_stdin_closes
 from p2pnode.cli.node_options import load_config, with_node_flags
 from p2pnode.cli.options import AsJson, ConfigFile, Dashboard
 from p2pnode.cli.render import Screen
-from p2pnode.config.config import DEFAULT_SWARM, Config, command
+from p2pnode.config.config import DEFAULT_SWARM, DEFAULT_TASK, Config, command
 from p2pnode.config.invitation import decode
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import render_config_file
@@ -201,11 +201,11 @@ def _announce(node: Node, screen: Screen) -> None:
         alerts = (str(alert) for alert in status.alerts if alert.code is AlertCode.NOT_ADMITTED)
         screen.document({**start, "join": join, "reach": reach, "warning": next(alerts, warning)})
     elif is_open:
-        screen.text(f"p2pnode run {_open_swarm_flags(status)} --join {join}")
+        screen.text(f"p2pnode run{_task_flag(status)} {_open_swarm_flags(status)} --join {join}")
     elif join is not None and (
         screen.stdout.isatty() or _is_dedicated_file(screen.stdout.fileno())
     ):
-        screen.text(f"p2pnode run --join {join}")
+        screen.text(f"p2pnode run{_task_flag(status)} --join {join}")
         if warning:
             log.log(logging.INFO if reach.is_private_network else logging.WARNING, "%s", warning)
     elif join is not None or status.joining is not None:
@@ -213,6 +213,13 @@ def _announce(node: Node, screen: Screen) -> None:
         screen.text(
             f"{command('invite', node.config.data_dir)} prints an invitation for others{when}"
         )
+
+
+def _task_flag(status: NodeStatus) -> str:
+    """A guest has the task's file in its own working directory, if anywhere."""
+    if status.task == DEFAULT_TASK:
+        return ""
+    return f" --task {shlex.quote(status.task.removeprefix(f'{Path.cwd()}{os.sep}'))}"
 
 
 def _open_swarm_flags(status: NodeStatus) -> str:

@@ -148,7 +148,7 @@ def _aligned(rows: Sequence[Row]) -> list[str]:
 
 
 def _format_training(status: NodeStatus) -> str:
-    text = f"{_format_activity(status)}; {counted(status.steps, 'step')}"
+    text = f"{_format_activity(status)}; {counted(status.steps, 'step')} of its own"
     if status.mode:
         text += f" in {status.mode} mode"
     if status.train_loss is not None:
@@ -499,7 +499,7 @@ def member_rows(status: NodeStatus) -> list[tuple[str, ...]]:
     positions = {member.id: _format_position(member) for member in status.progress}
     rows: list[tuple[str, ...]] = []
     for index, member in enumerate(status.members):
-        age = f"model of {counted(member.age, 'step')}" if member.age else UNKNOWN
+        age = f"{counted(member.age, 'step')} of all nodes" if member.age else UNKNOWN
         rows.append(
             (
                 member.name,

@@ -29,9 +29,15 @@ if TYPE_CHECKING:
 
 def simulate(
     scenario: Annotated[
-        str,
+        str | None,
         typer.Argument(help="A TOML file, or the name of a built-in scenario, such as quickstart."),
-    ],
+    ] = None,
+    task: Annotated[
+        str | None,
+        typer.Option(
+            help="Simulate this task, with or without a scenario.", metavar="FILE.py:FUNCTION"
+        ),
+    ] = None,
     seed: Annotated[
         int | None,
         typer.Option(min=0, help="Random seed. The same seed gives the same run."),
@@ -113,6 +119,10 @@ def simulate(
     from p2pnode.cli.simulate.table_file import check_table
 
     screen = Screen(as_json)
+    if scenario is None and (task is None or full_size):
+        raise typer.BadParameter(
+            "--full-size needs a scenario" if task else "give a scenario, or your task with --task"
+        )
     if dashboard is not None or show_split:
         others: dict[str, object] = {
             "--compare": compare,
@@ -134,15 +144,15 @@ def simulate(
 
     from p2pnode.simulations.experiment.plan import make_plan
     from p2pnode.simulations.scenarios.groups import DEFAULT_BASELINES
-    from p2pnode.simulations.scenarios.loading import parse_changes, read_file
+    from p2pnode.simulations.scenarios.loading import ScenarioFile, parse_changes, read_file
 
     with redirect_stdout(screen.stderr):  # Keep a task's output out of the results.
-        file = read_file(scenario, full_size=full_size)
+        file = ScenarioFile() if scenario is None else read_file(scenario, full_size=full_size)
         if dashboard is not None:
             file.values.setdefault("fidelity", "faithful")
         plan = make_plan(
             file,
-            parse_changes(changes or (), seed),
+            parse_changes(changes or (), seed) | ({} if task is None else {"task": task}),
             compare=dict(map(_parse_compare, compare or ())),
             seeds=seeds,
             baselines=[*(DEFAULT_BASELINES if with_baselines else ()), *(baseline or ())] or None,

@@ -50,6 +50,7 @@ PRESETS: dict[str, Limits] = {"laptop": LAPTOP, "edge": EDGE}
 
 
 DEFAULT_SWARM = "default"
+DEFAULT_TASK = "digits"
 CUSTOM_LOOP = "custom-loop"  # The `task` of a node that does not train by itself.
 LOOP_MODE = "sparse"
 _UNSET = Path()
@@ -136,7 +137,7 @@ class Config(LearningSettings):
         "under $XDG_DATA_HOME.",
     )
     task: str = setting(
-        "digits",
+        DEFAULT_TASK,
         "Task to train: digits, fashion-mnist, mnist, module:function or path.py:function.",
         empty=False,
     )
@@ -476,7 +477,9 @@ class Config(LearningSettings):
                 remedy = f"set mode to {' or '.join(modes)}"
                 raise unused_setting(name, f"in mode '{self.mode}'", alternative=remedy)
             if getattr(self, name) and (condition := self._disabling_condition(name)):
-                raise unused_setting(name, condition)
+                finish = "if the run is to end, have its creator run `p2pnode finish`"
+                can_finish = name == "steps" and not self.evaluate_only
+                raise unused_setting(name, condition, alternative=finish if can_finish else "")
 
     def _disabling_condition(self, name: str) -> str:
         match name:

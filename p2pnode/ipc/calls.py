@@ -212,6 +212,13 @@ class StopNode(Request[None]):
 
 
 @dataclass(frozen=True, slots=True)
+class Banned:
+    """The node stops, because it is banned. `message` is that of the script's error."""
+
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
 class Notice:
     """A line for the user of the loop. It may contain a peer's text."""
 
@@ -241,4 +248,4 @@ CALLS: tuple[type[Request[Any]], ...] = (
     ReadStatistics,
     StopNode,
 )
-NodeEvent = Notice | PaceChanged | TermsChanged
+NodeEvent = Notice | Banned | PaceChanged | TermsChanged

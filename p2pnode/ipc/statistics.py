@@ -173,7 +173,7 @@ def _describe(label: str, statistics: Statistics) -> str:
         items.append(f"and {num_others:,} more")
     return (
         f"publishing '{label}' to all members, "
-        f"with statistics over {statistics.count:,} of your samples: "
+        f"with sums, not means, over {statistics.count:,} of your samples: "
         f"{', '.join(items) or 'only that count'}"
     )
 

@@ -79,15 +79,8 @@ def check_types(
         raise _wrong_type("share", "a list of parameter names, or a function of a name", share)
 
 
-def check_model(model: nn.Module) -> None:
-    """Raise `ConfigError` if the model has nothing to share yet."""
-    if not any(parameter.requires_grad for parameter in model.parameters()):
-        raise ConfigError(
-            "the model has no trainable parameters",
-            "let some require gradients before join()",
-            code=ErrorCode.UNSUPPORTED_MODEL,
-            subject="model",
-        )
+def check_shapes_are_known(model: nn.Module) -> None:
+    """Raise `ConfigError` for a lazy layer. A task's are initialized with its data instead."""
     for name, value in (*model.named_parameters(), *model.named_buffers()):
         if is_lazy(value):
             raise ConfigError(

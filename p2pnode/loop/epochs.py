@@ -1,15 +1,23 @@
-"""End each epoch with the shared model, and warn a script that is about to ship local weights."""
+"""End each epoch with the shared model, and warn a script that is about to ship local weights.
+
+An epoch ends when its loader is exhausted. But some loops, such as Ignite's, take `len(loader)`
+batches and never ask for another. So an epoch already ends with the last step of its last batch,
+if the earlier batches show which step that is; see `_Rhythm`.
+"""
 
 from __future__ import annotations
 
 import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from torch.utils.data import IterableDataset
+
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.learning.setup import shared_ids
+from p2pnode.loop.change_watch import compute_checksums
 from p2pnode.loop.member import Member
 from p2pnode.loop.returning import check_epochs, check_whole_plan
 from p2pnode.loop.swapping import WeightSwap
@@ -51,12 +59,15 @@ class Epoch(Generic[T]):
             The loader's batches. After the last, the model holds the shared weights.
         """
         self._epochs.begin()
+        length = _reliable_length(self._loader)
         try:
-            yield from self._loader
+            for count, batch in enumerate(self._loader, 1):
+                self._epochs.begin_batch(is_last=count == length)
+                yield batch
         except GeneratorExit:
             self._epochs.abandon()
             raise
-        self._epochs.end()
+        self._epochs.end_loader()
 
     def __len__(self) -> int:
         """Count the batches.
@@ -95,6 +106,52 @@ class Epoch(Generic[T]):
             setattr(self._loader, name, value)
 
 
+def _reliable_length(loader: object) -> int:
+    """Return 0 if it is unknown. The workers of a stream may yield more batches than it states."""
+    if isinstance(getattr(loader, "dataset", None), IterableDataset):
+        return 0
+    try:
+        return len(loader)  # type: ignore[arg-type]
+    except (TypeError, NotImplementedError):
+        return 0
+
+
+class _Rhythm:
+    """Learns from a loop's batches after which step it is done with a batch.
+
+    That is the highest number of steps in a batch so far, unless the script still changes the model
+    afterward, as when it calls `optimizer.step` after `swarm.step`.
+    """
+
+    def __init__(self, checksums: Callable[[], list[float]]) -> None:
+        self._checksums = checksums
+        self._steps = 0  # In this batch.
+        self._steps_max = 0
+        self._after_step: list[float] | None = None
+        self._changes_model: bool | None = None  # Only the first batch with a step is watched.
+
+    def end_batch(self) -> None:
+        if self._after_step is not None:
+            self._changes_model = self._checksums() != self._after_step
+            self._after_step = None
+        self._steps_max = max(self._steps_max, self._steps)
+        self._steps = 0
+
+    def begin_epoch(self) -> None:
+        """Forget the steps outside an epoch, and a batch that the loop has left."""
+        self._steps = 0
+        self._after_step = None
+
+    def on_step(self) -> None:
+        self._steps += 1
+        if self._changes_model is None:
+            self._after_step = self._checksums()
+
+    @property
+    def has_ended_batch(self) -> bool:
+        return self._steps == self._steps_max and self._changes_model is False
+
+
 class Epochs:
     """Follows the epochs of one loop. All ranks make the same calls."""
 
@@ -106,6 +163,9 @@ class Epochs:
         self._whole_epochs = 0
         self._began_at_step: int | None = None  # None between two epochs.
         self._is_abandoned = False  # From a `break` until the next epoch.
+        self._rhythm = _Rhythm(self._checksums)
+        self._is_in_last_batch = False
+        self._has_ended_early = False  # From the last batch's last step until the loader's end.
         self._warnings: set[str] = set()
         self._hook = ExitStack()
 
@@ -127,14 +187,54 @@ class Epochs:
         if self._is_unfinished:
             self._warn_once(EPOCH_UNFINISHED)
         self._is_abandoned = False
+        self._is_in_last_batch = False
+        self._has_ended_early = False
+        self._rhythm.begin_epoch()
         self._began_at_step = member.loop.steps
         self._swap.release()
 
-    def end(self) -> None:
-        """Leave the shared weights in the model."""
+    def begin_batch(self, *, is_last: bool) -> None:
+        """Record that the loop gets its next batch."""
+        self._rhythm.end_batch()
+        self._is_in_last_batch = is_last
+        if self._has_ended_early:  # The loader has more batches than its length.
+            self._swap.release()
+
+    def before_step(self) -> None:
+        """Go on if the last batch has more steps than any before."""
+        if self._has_ended_early:
+            self._swap.release()
+
+    def after_step(self) -> None:
+        """End the epoch if this was its last step."""
+        if self._began_at_step is None:
+            return
+        self._rhythm.on_step()
+        if self._is_in_last_batch and self._rhythm.has_ended_batch:
+            self._end()
+            self._has_ended_early = True
+
+    def end_loader(self) -> None:
+        """Record that the loader is exhausted, and leave the shared weights in the model."""
+        self._rhythm.end_batch()
+        if self._has_ended_early:  # The members wait for each other only once.
+            self._has_ended_early = False
+            self._swap.hold(wait=False)
+        else:
+            self._end()
+
+    def _end(self) -> None:
+        self._is_in_last_batch = False
         self._check_length()
         self._began_at_step = None
         self._swap.hold(wait=True)
+
+    def _checksums(self) -> list[float]:
+        loop = self._member.loop
+        names = loop.names | loop.statistics.names
+        return compute_checksums(
+            value for name, value in named_tensors(loop.model) if name in names
+        )
 
     def _check_length(self) -> None:
         """Check the first whole epoch. A script that resumes may begin with a part of one."""
@@ -148,7 +248,7 @@ class Epochs:
 
     def abandon(self) -> None:
         """Note that the script has left an epoch early, and so with the local weights."""
-        if self._has_trained and self._member.has_local_weights:
+        if self._has_trained and self._member.has_local_weights and not self._swap.is_swapped:
             self._is_abandoned = True
             self._install_hook()
 

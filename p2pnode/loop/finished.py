@@ -18,7 +18,7 @@ from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.storage.checkpoints import Checkpoints
-from p2pnode.storage.runs import TRAIN_AGAIN_HINT, Run
+from p2pnode.storage.runs import TRAIN_AGAIN_HINT, Run, RunEnd
 from p2pnode.storage.safetensors import read_header
 
 
@@ -85,5 +85,5 @@ def _read_outcome(run: Run, checkpoint: CheckpointFile) -> Outcome:
         run_id=run.id.hex(),
         run_name=run.name,
         members=msgspec.json.decode(members, type=tuple[Contribution, ...]),
-        is_final=run.is_final,
+        is_final=run.end is RunEnd.FINAL,
     )

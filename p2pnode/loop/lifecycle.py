@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from torch import nn
+from torch import Tensor, nn
 
 from p2pnode.config.config import command
 from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, with_hints
@@ -38,6 +38,7 @@ from p2pnode.notices import notify, printable
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import widened
 from p2pnode.protocols.rounds.planned.status import Contribution
+from p2pnode.protocols.wire.messages import RunKind
 from p2pnode.storage.directory import LOG_FILE
 from p2pnode.storage.runs import Run, mark_finished
 
@@ -53,7 +54,6 @@ class Interruption:
 
     run: Run
     model: weakref.ref[nn.Module]
-    is_planned: bool
     has_failed: bool
 
 
@@ -131,7 +131,7 @@ class Lifecycle:
             self._swap.release()
             self._shut_down(self._loop.end(collective=self._loop.ranks is None))
 
-    def check_setup(self, *, is_ending: bool) -> None:
+    def check_setup(self, *, is_ending: bool, loss: Tensor | float | None = None) -> None:
         """Leave and raise `ConfigError` if the member's setup was refused."""
         if (setup := self.member.setup) is None:
             return
@@ -139,7 +139,7 @@ class Lifecycle:
             if is_ending:
                 setup.conclude()
             else:
-                setup.on_step()
+                setup.on_step(loss)
         except ConfigError:
             self.stop_at_once()
             self.outcome = self._choice
@@ -266,7 +266,6 @@ class Lifecycle:
             _interrupted[member.arguments.directory] = Interruption(
                 run=member.started.run,
                 model=weakref.ref(self._loop.model),
-                is_planned=bool(member.arguments.plan),
                 has_failed=self._has_failed,
             )
         member.close()
@@ -282,7 +281,6 @@ class Lifecycle:
                 _mark_finished(
                     member.started.run,
                     steps=self._loop.steps,
-                    is_planned=member.node.pace.has_end,
                     final_members=self._choice.members if self._choice.is_final else None,
                 )
 
@@ -330,9 +328,9 @@ def vacate(arguments: Arguments, next_model: nn.Module) -> Interruption | None:
     last = _interrupted.pop(arguments.directory, None)
     if last is None or last.run.name or last.model() is next_model or arguments.continue_finished:
         return None
-    if last.has_failed and not last.is_planned:
+    if last.has_failed and last.run.kind is not RunKind.PLANNED:
         notify(f"not resuming '{last.run.label}' after its error, because this is another model")
-        _mark_finished(last.run, steps=0, is_planned=False)
+        _mark_finished(last.run, steps=0)
         return None
     return last
 
@@ -359,6 +357,8 @@ def _check_ended_well(choice: Outcome, member: Member, *, has_waited: bool) -> N
     """The run stays resumable, so that the next start can still get the final model."""
     lacks_result = choice.reason in (OutcomeReason.NOT_FINITE, OutcomeReason.LAYERS_CHANGED)
     if choice.reason is OutcomeReason.INTERRUPTED:
+        if member.node is not None:
+            member.node.check_not_banned()
         cause = "its node has stopped" if member.has_lost_node else "its last updates are stuck"
         log_path = member.arguments.directory / LOG_FILE
         problem = with_hints(f"{cause} (see {log_path})", "start the script again")
@@ -372,10 +372,10 @@ def _check_ended_well(choice: Outcome, member: Member, *, has_waited: bool) -> N
 
 
 def _mark_finished(
-    run: Run, *, steps: int, is_planned: bool, final_members: Sequence[Contribution] | None = None
+    run: Run, *, steps: int, final_members: Sequence[Contribution] | None = None
 ) -> None:
     try:
-        mark_finished(run, steps=steps, is_planned=is_planned, final_members=final_members)
+        mark_finished(run, steps=steps, final_members=final_members)
     except (OSError, ConfigError) as error:
         notify(f"warning: the next join() may resume this run, whose end is not saved: {error}")
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from p2pnode.errors import ConfigError, ErrorCode, NotRunning, with_hints
+from p2pnode.errors import ConfigError, ErrorCode, NotRunning, called_in_fork, with_hints
 from p2pnode.ipc.calls import NodeStarted, SaveProgress
 from p2pnode.learning.gradients import GradientCode
 from p2pnode.loop.arguments import Arguments
@@ -236,6 +236,7 @@ class Member:
         """Further training would be lost, and the script would take its own model for shared."""
         if self.has_lost_node:
             assert self.node is not None
+            self.node.check_not_banned()
             raise NotRunning(
                 f"the node has stopped (see {self.node.log_path})", "start the script again"
             )
@@ -251,12 +252,8 @@ class Member:
 
     def check_not_forked(self, method: str) -> None:
         if self.state is State.FORKED:
-            raise ConfigError(
-                f"{method}() was called in a forked process, such as a DataLoader worker",
-                "call it in the process that called join()",
-                code=ErrorCode.MISPLACED_CALL,
-                subject=method,
-            )
+            hint = "call it in the process that called join()"
+            raise called_in_fork(f"{method}() was called", hint, subject=method)
 
     def require_plan(self, method: str) -> PlannedRun:
         self.check_not_evaluating(method)

@@ -27,6 +27,7 @@ from p2pnode.errors import (
     with_hints,
 )
 from p2pnode.ipc.calls import (
+    Banned,
     NodeEvent,
     NodeStarted,
     Notice,
@@ -76,6 +77,7 @@ class NodeProcess:
     def __init__(self, settings: Config, *, model_bytes: int = 0) -> None:
         self.settings = settings
         self.pace = OPEN_ENDED
+        self._ban = ""
         self.terms = Terms(first=0, count=0)
         # Unlike an `Event`, it is safe in a signal handler.
         self._news: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -225,6 +227,11 @@ class NodeProcess:
             while frame := self._outbox.get():
                 self.connection.send_frame(frame)
 
+    def check_not_banned(self) -> None:
+        """Raise `ConfigError` if the node has stopped because it is banned."""
+        if self._ban:
+            raise ConfigError(self._ban, code=ErrorCode.JOIN_REFUSED)
+
     def _show_notices(self) -> None:
         while (text := self._notices.get()) is not None:
             with suppress(Exception):  # The user's log handler must not end the later notices.
@@ -244,6 +251,8 @@ class NodeProcess:
                 match decode_named(name, fields, get_args(NodeEvent)):
                     case Notice(text, hints):
                         self._notices.put(with_hints(*map(printable, (text, *hints))))
+                    case Banned(message):
+                        self._ban = message
                     case PaceChanged(pace):
                         self.pace = pace
                     case TermsChanged(terms):

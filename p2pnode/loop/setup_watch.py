@@ -9,16 +9,22 @@ from __future__ import annotations
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
+from typing import Any
+from weakref import WeakSet
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.ipc.calls import CheckSetup
-from p2pnode.learning.hooks.optimizer_hook import check_optimizer, read_rate
+from p2pnode.learning.checks import check_optimizer, describe_outsiders, optimized_by
+from p2pnode.learning.hooks.optimizer_hook import read_rate
 from p2pnode.learning.hooks.step_hook import StepHook, trains_any
 from p2pnode.learning.setup import InputMeter, base_rate, shared_ids
 from p2pnode.loop.host.model import LoopModel
+from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.waiting import Waiting
+from p2pnode.notices import notify
 from p2pnode.protocols.api.setup import INPUTS_MIN, Setup
 
 MEASURING_FRACTION = 0.05  # Of a plan. Facts that take more steps are skipped. Not tuned.
@@ -41,17 +47,26 @@ class SetupWatch(StepHook):
         self._optimizer_name = ""
         self._rate = 0.0
         self._optimizer_steps = 0
+        self._optimizers: WeakSet[Optimizer] = WeakSet()  # All that have stepped.
+        self._has_warned = False
         self._answer: Future[None] | None = None
         self._has_passed = False
         self._hooks = self.install()
 
     def skip_if_late(self) -> None:
-        """Compare nothing if the loop resumes after its first steps."""
-        if self._loop.steps > RESUMED_STEPS_MAX:
+        """Compare nothing if the loop resumes after its first steps, unless it was refused."""
+
+        def was_refused(node: NodeProcess) -> bool:
+            progress = node.read_progress()
+            return progress is not None and progress.was_refused
+
+        is_late = self._loop.steps > RESUMED_STEPS_MAX
+        if is_late and not self._waiting.with_node(was_refused, bool):
             self._report(may_wait=False)
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Read the base rate. If a script sets the rate at each step, take the constructor's."""
+        self._optimizers.add(optimizer)
         trains = trains_any(optimizer, self._shared)
         if not trains or self._optimizer_id not in (None, id(optimizer)):
             return
@@ -65,12 +80,14 @@ class SetupWatch(StepHook):
         self._rate = rate
         self._optimizer_steps += 1
 
-    def on_step(self) -> None:
+    def on_step(self, loss: Tensor | float | None) -> None:
         """Call this after `LoopModel.step`. Raises `ConfigError` if the member is refused."""
         loop = self._loop
         if self._has_passed:
             return
         self._steps += 1
+        if self._answer is None and self._waiting.node is not None and not self._has_warned:
+            self._warn_of_outsiders(loss)
         if self._steps == 1:  # Until now, a script may have copied, scripted or compiled its model.
             if self._answer is None and not self._is_private:
                 self._hooks.enter_context(self._inputs.install(loop.model))
@@ -78,6 +95,23 @@ class SetupWatch(StepHook):
             self._report(may_wait=True)
         if loop.steps % loop.sync_interval == 0:
             self._has_passed = self._waiting.on_rank_zero(partial(self._poll, waits=False), bool)
+
+    def _warn_of_outsiders(self, loss: Tensor | float | None) -> None:
+        """A second optimizer counts only if it serves this loss, and not another model's."""
+        trained = []
+        for optimizer in list(self._optimizers):
+            tensors = optimized_by(optimizer)
+            if not trains_any(optimizer, self._shared):
+                leaves = _leaves_of(loss)
+                tensors = [value for value in tensors if id(value) in leaves]
+            trained += tensors
+        if problem := describe_outsiders(trained, self._loop.model):
+            self._has_warned = True
+            notify(
+                f"warning: {problem}",
+                "pass join() one module that holds all, such as nn.ModuleList([model, criterion])",
+                "then, if they must stay local, leave them out of share=",
+            )
 
     def conclude(self) -> None:
         """Get the decision now, because training ends. Raises `ConfigError` for a refusal."""
@@ -111,3 +145,14 @@ class SetupWatch(StepHook):
             with suppress(ControlError, NotRunning):  # A node that fails is reported.
                 self._answer.result()
         return is_done
+
+
+def _leaves_of(loss: Tensor | float | None) -> set[int]:
+    """Return the ids of the tensors to which the loss passes a gradient."""
+    pending: list[Any] = [getattr(loss, "grad_fn", None)]
+    nodes = set()
+    while pending:
+        if (node := pending.pop()) is not None and node not in nodes:
+            nodes.add(node)
+            pending += [child for child, _ in node.next_functions]
+    return {id(node.variable) for node in nodes if hasattr(node, "variable")}

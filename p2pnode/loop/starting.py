@@ -23,6 +23,7 @@ from p2pnode.ipc.calls import (
     ReportSteps,
     StartNode,
 )
+from p2pnode.learning.checks import check_model
 from p2pnode.learning.files.initial_buffers import InitialBuffers
 from p2pnode.learning.privacy.layers import check_private_layers
 from p2pnode.learning.privacy.loop_budget import (
@@ -32,7 +33,7 @@ from p2pnode.learning.privacy.loop_budget import (
 )
 from p2pnode.learning.sharing import select_shared, shared_buffer_names
 from p2pnode.loop import gradients, returning
-from p2pnode.loop.arguments import Arguments, check_model
+from p2pnode.loop.arguments import Arguments, check_shapes_are_known
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.unshared import FrozenRecord
@@ -115,7 +116,8 @@ def announce_privacy(member: Member) -> None:
 
 
 def _describe_loop(model: nn.Module, arguments: Arguments) -> LoopContext:
-    check_model(model)
+    check_model(model, code=ErrorCode.UNSUPPORTED_MODEL)
+    check_shapes_are_known(model)
     shared = select_shared(model, arguments.share, code=ErrorCode.INVALID_VALUE)
     ranks = Ranks.detect(model)
     counter = find_step_counter(model)

@@ -93,9 +93,11 @@ class Stepper:
                 subject="steps",
             )
         with member.model_lock:
+            self._epochs.before_step()
             self._swap.check_may_step()
             if member.state is State.TRAINING:
                 self._take_step(loss)
+                self._epochs.after_step()
                 return
             if member.state is State.STOPPED:
                 member.loads.on_step()
@@ -121,7 +123,7 @@ class Stepper:
         if is_meeting and not loop.has_ended:
             member.meet("step")
         self._epochs.on_step()
-        self._lifecycle.check_setup(is_ending=False)
+        self._lifecycle.check_setup(is_ending=False, loss=loss)
         if member.planned is not None:
             member.planned.report_if_due()
         has_run_ended = is_meeting and self._do_round() is _Next.STOP

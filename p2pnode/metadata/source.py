@@ -23,7 +23,7 @@ from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.alerts import REMINDER_S
 from p2pnode.status.reach import describe_no_response
 from p2pnode.storage.metadata import parse_metadata, stored_metadata
-from p2pnode.storage.runs import find_run, finished_ids, read_runs
+from p2pnode.storage.runs import find_run, left_runs, read_runs
 
 RETRY_DELAY_S = 2.0
 
@@ -74,7 +74,7 @@ class MetadataSource:
         if previous is not None and previous.is_finished and not continue_finished:
             previous = None
         self._name = run if previous is None else previous.name
-        self._finished = finished_ids(runs, continued=previous)
+        self._finished = [each.id for each in left_runs(runs, continued=previous)]
         self._stored = None if previous is None else stored_metadata(previous.directory)
         self._keeps_stored = continue_finished and self._stored is not None
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport
-from p2pnode.node.node import Node, already_started, not_running
+from p2pnode.node.node import Node, already_started, not_running, used_in_fork
 from p2pnode.node.trainers.supervisor import is_trainer
 from p2pnode.node.weights import Weights
 from p2pnode.status.node import NodeStatus
@@ -26,7 +26,8 @@ Result = TypeVar("Result")
 class BackgroundNode:
     """A `Node` for synchronous programs. Use it with `with`, or call `start` and `stop`.
 
-    Any thread may call its methods while it runs. At other times, they raise `NotRunning`.
+    Any thread may call its methods while it runs. At other times, they raise `NotRunning`. In a
+    forked process, they raise `ConfigError`.
 
     Args:
         config: The node's settings.
@@ -88,6 +89,8 @@ class BackgroundNode:
         Raises:
             ConfigError: This was called inside `call`.
         """
+        if self._node.is_forked:  # The node belongs to the parent.
+            return
         self._check_thread()
         with self._lock:
             loop = self._loop
@@ -232,6 +235,8 @@ class BackgroundNode:
             )
 
     def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+        if self._node.is_forked:
+            raise used_in_fork()
         self._check_thread()
         with self._lock:
             if self._loop is None:

@@ -16,6 +16,7 @@ from p2pnode.protocols.api.events import AcceptChange, EndRun, Proceed
 from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.protocols.wire.messages import RunKind
 from p2pnode.status.progress import collect_progress
 
 
@@ -70,7 +71,7 @@ def accept_change(parts: Components, driver: CoreDriver) -> bool:
 
 def end_run(parts: Components, driver: CoreDriver, pace: Pace, *, force: bool) -> None:
     """End an open-ended run for all members, as `Node.finish` does."""
-    if pace.longest_plan:
+    if pace.kind is RunKind.PLANNED:
         raise ConfigError(
             "this run is planned, so it ends with its members' plans",
             "to stop one node, run `p2pnode stop`",
@@ -85,7 +86,7 @@ def end_run(parts: Components, driver: CoreDriver, pace: Pace, *, force: bool) -
     if parts.access.roster.creator != parts.identity.peer:
         raise ConfigError(
             "only the swarm's creator can end a run for all members",
-            "run this on its node",
+            "run this on the node that has created the swarm, which `p2pnode peers` lists first",
             code=ErrorCode.CREATOR_ONLY,
         )
     if not pace.has_end:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import sqlite3
 import time
 from collections.abc import AsyncIterator, Callable
@@ -28,6 +29,7 @@ from p2pnode.errors import (
     NodeStartedByImport,
     NotRunning,
     P2PNodeError,
+    called_in_fork,
     with_hints,
 )
 from p2pnode.ipc.errors import TrainerError
@@ -39,6 +41,7 @@ from p2pnode.network.discovery.sources import StaticAddresses
 from p2pnode.node import decisions, shutdown
 from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.driver import CoreDriver
+from p2pnode.node.first_model import FirstModel
 from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
 from p2pnode.node.reporting.reports import (
     ReportStream,
@@ -137,6 +140,7 @@ class Node:
 
     _request = RunRequest()
     _entry: RunEntry  # Once the node has started.
+    _first_model: FirstModel  # Once it has started with a model.
     _has_model = True  # Without a model, a node only takes part in membership and statistics.
 
     def __init__(
@@ -168,6 +172,7 @@ class Node:
         self._early_stop: asyncio.Task[None] | None = None
         self._reports = ReportStream()
         self._created_at = time.monotonic()
+        self._process_id: int | None = None  # Of the process that has started it.
         self._alert_log = AlertLog(self._on_alert)
         self._version: ModelVersion | None = None  # It outlasts the components.
         self._final_status: NodeStatus | None = None
@@ -199,6 +204,7 @@ class Node:
         if self.state is not NodeState.NEW:
             raise already_started()
         self.state = NodeState.STARTING
+        self._process_id = os.getpid()
         self._startup = asyncio.create_task(self._start_up())
         try:
             await asyncio.shield(self._startup)
@@ -248,6 +254,7 @@ class Node:
     def _start_learning(self, parts: Components) -> None:
         driver = self._driver
         self._version = parts.jobs.progress.version
+        self._first_model = FirstModel(driver.snapshot, is_expected=self._entry.may_be_stale)
         if self._entry.is_finished:
             parts.jobs.checkpoints.keep_last()
         self._evaluations = EvaluationExchange(
@@ -485,7 +492,7 @@ class Node:
         has_changed = pace.partners != self._pace.partners
         if has_changed and pace.plan and not pace.has_stopped and self._parts is not None:
             self._parts.jobs.checkpoints.request()
-        if pace.plan and (has_changed or pace.is_frozen != self._pace.is_frozen):
+        if has_changed or (pace.kind, pace.is_frozen) != (self._pace.kind, self._pace.is_frozen):
             self._driver.spawn(self._entry.record_pace(pace))
         self._pace = pace
 
@@ -529,7 +536,14 @@ class Node:
             self._early_stop = asyncio.create_task(self._wind_down())
 
     @property
+    def is_forked(self) -> bool:
+        """True in a process that was forked after `start`, and so can't use this node."""
+        return self._process_id not in (None, os.getpid())
+
+    @property
     def _running(self) -> Components:
+        if self.is_forked:
+            raise used_in_fork()
         parts = self._parts  # Read once, because any thread may call `add_sample`.
         if parts is None:
             raise self._not_running()
@@ -745,12 +759,15 @@ class Node:
     @property
     def weights_version(self) -> int:
         """The `Weights.version` of the current model, or 0 until that has been restored."""
+        if self.is_forked:
+            raise used_in_fork()
         return 0 if self._version is None else self._version.number
 
     async def weights(self, *, newer_than: int = 0) -> Weights:
         """Return a copy of the shared model's weights, without writing a file.
 
         This waits for the training process to finish its current job, usually within a second.
+        Like `predict`, it first waits for the swarm's model.
 
         Args:
             newer_than: Wait until the model has a higher `Weights.version` than this.
@@ -771,7 +788,8 @@ class Node:
         """Run the shared model in the training process.
 
         In `sparse` mode, this waits for the current training step, and otherwise for the current
-        round. It also waits for an evaluation or a checkpoint that is under way.
+        round. It also waits for an evaluation or a checkpoint that is under way. A node that is new
+        to a run first waits for the swarm's model, and logs a warning if that is not on its way.
 
         Args:
             inputs: One sample as the model takes it, or a batch of shape (samples, ...).
@@ -798,6 +816,7 @@ class Node:
                 code=ErrorCode.INVALID_REQUEST,
             )
         await parts.jobs.progress.version.wait_beyond(newer_than)
+        await self._first_model.wait()
         try:
             return await parts.trainer.ask(request)
         except TrainerError:
@@ -928,6 +947,15 @@ def already_started() -> ConfigError:
         "to restart it, create a new node with the same config",
         code=ErrorCode.MISPLACED_CALL,
         subject="start",
+    )
+
+
+def used_in_fork() -> ConfigError:
+    """Return the error for a call while `Node.is_forked`."""
+    return called_in_fork(
+        "the node was used",
+        "use threads, or send the data to the process that has started the node",
+        "or start a node in each process after the fork, with a data directory of its own",
     )
 
 

@@ -24,6 +24,13 @@ LINES = {
         WARNING,
         with_hints("%(peer)s %(text)s", "check that each label means the same on both nodes"),
     ),
+    ReportKind.OTHER_KIND: (
+        WARNING,
+        with_hints(
+            "%(peer)s %(text)s, so it will not end with this member's model",
+            "give all members a number of steps or none, and a new name for the run",
+        ),
+    ),
     ReportKind.LEFT: (INFO, "disconnected from %(peer)s: %(text)s"),
     ReportKind.OUTDATED: (
         WARNING,
@@ -62,6 +69,8 @@ def log_report(
         if not peers_log.isEnabledFor(level):  # Finding a name takes a while.
             return
         peer = name_of(report.peer) if report.peer is not None else "-"
+        if report.peer_name:  # It may have stated that before its first record.
+            peer = quote(report.peer_name)
         authors = ", ".join(map(name_of, report.authors))
         peers_log.log(
             level,

@@ -14,7 +14,7 @@ from p2pnode.config.config import command
 from p2pnode.config.public_network import BLOCKED_HINT, HOLE_PUNCH_HINTS
 from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
 from p2pnode.config.units import format_size
-from p2pnode.errors import redact, split_hints
+from p2pnode.errors import redact, split_hints, with_hints
 from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.sparse.stride import PERSISTENT_DROPS
 from p2pnode.protocols.wire.quoting import list_names, quote
@@ -105,8 +105,7 @@ def _alert(
     code: AlertCode, severity: Severity, message: str, *hints: str, subject: str | None = None
 ) -> Alert:
     # A message may quote an error or a peer, and so contain an invitation, or end with hints.
-    line, inner_hints = split_hints(redact(message))
-    hints = (*inner_hints, *hints)
+    line, hints = split_hints(with_hints(redact(message), *hints))
     return Alert(code=code, severity=severity, message=line, hints=hints, subject=subject)
 
 
@@ -118,7 +117,7 @@ def _training_alerts(status: NodeStatus) -> Iterator[Alert]:
             Severity.ERROR,
             f"training keeps failing: {trainer.failure}",
             "fix the cause, which the node's log has in full",
-            "restart the node if the failures go on",
+            "if the failures go on, restart the node",
         )
     elif trainer.restarts:
         yield _alert(
@@ -352,7 +351,7 @@ def _offline_alerts(status: NodeStatus) -> Iterator[Alert]:
                 Severity.WARNING,
                 f"{quote(member.name)} is absent: no member can reach its node",
                 "unless its active hours or data cap explain that, start it again",
-                "check its network",
+                "if it is running, check its network",
                 subject=member.id,
             )
 
@@ -375,7 +374,7 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             Severity.ERROR,
             f"a peer computed different parameters from the same ledger ({ledger.diverged}×)",
             "test the memory of both machines (the log names the peer)",
-            "report this",
+            "if that is sound, report this",
         )
     if status.mode == "sparse" and ledger.participants > SPARSE_AUTHORS_MAX:
         yield _alert(
@@ -398,7 +397,7 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
             f"this node has been behind the swarm for {ledger.lag.since_s / 60:.0f} minutes, and "
             f"must receive well over {needed_mbit_per_s:.3g} Mbit/s to catch up",
             "wait if its link is faster",
-            "in an open-ended run, raise cycle_s on all members",
+            "if the run is open-ended, raise cycle_s on all members",
         )
     if ledger.keeps_model:
         yield _alert(
@@ -489,7 +488,7 @@ def no_peers_alert(status: NodeStatus) -> Alert:
         Severity.WARNING,
         "no peer is connected",
         f"start {list_names(others)} again" if others else invite,
-        f"check the connections with {command('doctor', Path(status.data_dir))}",
+        f"if that fails, check the links with {command('doctor', Path(status.data_dir))}",
     )
 
 
@@ -637,6 +636,6 @@ def _nat_alerts(status: NodeStatus) -> Iterator[Alert]:
                 Severity.WARNING if relay.configured else Severity.INFO,
                 f"the relay {relay.address} is unavailable ({relay.error})",
                 "check that it runs, and that its port is open",
-                "behind a strict firewall or a proxy, use `p2pnode relay --port 443`",
+                "if a strict firewall or a proxy is in the way, use `p2pnode relay --port 443`",
                 subject=relay.address,
             )

@@ -34,6 +34,7 @@ class SwarmProgress:
         absent_at: By id, the monotonic time from which a suspected member counts as absent.
         ledger: The state of this member's ledger, or None if it has none.
         refused: The ids of the members whose setup was refused.
+        was_refused: True if this member's was, at its last start.
         quorum: See `ProgressStatus`, also for `present`.
         is_paused: True if the user has paused the node, or it is outside its active hours.
     """
@@ -44,6 +45,7 @@ class SwarmProgress:
     ledger: LedgerStatus | None
     is_paused: bool
     refused: tuple[str, ...] = ()
+    was_refused: bool = False
     absent_at: dict[str, float] = field(default_factory=dict)
     quorum: int = 0
     present: int = 0
@@ -53,6 +55,7 @@ def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) 
     """Return the progress that a core's status shows."""
     ledger = core.of(LedgerStatus)
     planned = core.of(ProgressStatus)
+    setups = core.of(SetupStatus) or SetupStatus()
     online = {link.peer_id for link in core.peers if link.active}
     if online and ledger is not None:
         online.update(ledger.publishers)
@@ -64,7 +67,8 @@ def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) 
         absent_at={peer: at for peer, at in absent_at.items() if math.isfinite(at)},
         ledger=ledger,
         is_paused=is_paused,
-        refused=tuple(member.id for member in (core.of(SetupStatus) or SetupStatus()).refused),
+        refused=tuple(member.id for member in setups.refused),
+        was_refused=setups.was_refused,
         quorum=planned.quorum if planned else 0,
         present=planned.present if planned else 0,
     )

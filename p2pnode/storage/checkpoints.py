@@ -15,14 +15,14 @@ from pathlib import Path
 
 from p2pnode.storage import durable
 from p2pnode.storage.checksums import add_checksum, remove_checksum
-from p2pnode.storage.exports import SAVED_AT_KEY, SERVED_MODEL_KEY
+from p2pnode.storage.exports import PARTIAL_KEY, SAVED_AT_KEY, SERVED_MODEL_KEY, WRAPPED_KEY
 from p2pnode.storage.safetensors import extract, read_header
 
 DIRECTORY = "checkpoints"
 KEPT = 2  # The second is the fallback if the newest is damaged.
 _SUFFIX = ".safetensors"
 _NOTE = ".note"
-_EXPORTED_METADATA = ("partial", "run", "members", "digest", SERVED_MODEL_KEY)
+_EXPORTED_METADATA = (PARTIAL_KEY, WRAPPED_KEY, "run", "members", "digest", SERVED_MODEL_KEY)
 _DIGITS = 8
 
 

@@ -24,7 +24,7 @@ from p2pnode.storage import durable
 
 STATE_FILE = "state.db"
 LEDGER_FILE = "ledger.db"  # In a run's directory.
-STATE_VERSION = 2  # Of the whole data directory; see tests/golden/directories.py.
+STATE_VERSION = 3  # Of the whole data directory; see tests/golden/directories.py.
 BUSY_S_MAX = 5.0  # In case a user has the database open in another tool.
 # The version is added to this, so that a flipped bit isn't mistaken for another version.
 _APPLICATION_ID = 0x70327000

@@ -71,7 +71,7 @@ def suggest_start(directory: Path) -> list[str]:
     if loops := loop_directories(directory):
         options = ", ".join(f"`--data-dir {shlex.quote(str(loop))}`" for loop in loops)
         hints.append(f"for the node of a training loop, pass {options}")
-    return hints
+    return [*hints, "if you have just started it, try again in a few seconds"]
 
 
 def prepare_directory(directory: Path, *, warn: Callable[[str], None] = log.warning) -> None:

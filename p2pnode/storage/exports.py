@@ -10,6 +10,8 @@ from p2pnode.errors import ConfigError, ErrorCode
 SUFFIX = ".safetensors"
 # Keys in the metadata of an exported model.
 SERVED_MODEL_KEY = "model"  # The name of a `ServedModel`.
+PARTIAL_KEY = "partial"  # Present if the model has further tensors, such as frozen ones.
+WRAPPED_KEY = "wrapped"  # Present if the model's own names have prefixes, as after `torch.compile`.
 SAVED_AT_KEY = "saved_at"  # Unix seconds. Absent if the model was current when it was written.
 
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.protocols.wire.messages import NO_ROLLBACK, RollbackOrder
+from p2pnode.protocols.wire.messages import NO_ROLLBACK, RollbackOrder, RunKind
 from p2pnode.storage import checkpoints, dated_models, durable
 from p2pnode.storage.checksums import add_checksum, remove_checksum
 from p2pnode.storage.database import LEDGER_FILE
@@ -53,6 +53,19 @@ class RunState(StrEnum):
     SHARED = auto()  # It has had a link to another member of the run.
 
 
+class RunEnd(StrEnum):
+    """How a run has ended at this member.
+
+    Only the member's own user can make it leave, and that binds nobody else. A planned run ends for
+    all when a quorum agrees on its model, and an open-ended run when the swarm's creator ends it.
+    """
+
+    NONE = auto()  # It goes on, or was interrupted.
+    LEFT = auto()  # This member has closed it, and the others may train on.
+    AGREED = auto()  # It has ended for all, but this member has yet to save the final model.
+    FINAL = auto()  # It has ended for all, and this member has the final model.
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
     """One training of one model, as this member has recorded it.
@@ -63,17 +76,15 @@ class Run:
         id: Identifies the run among the members. A run that is repeated has another id.
         swarm_id: Identifies the swarm. Empty if that is open.
         state: Whether other members have taken part.
-        is_finished: True if this member has ended it regularly, and False after an interruption.
+        kind: Whether its members have plans. That can't change once it is shared.
+        end: How it has ended, if it has.
         plan: This member's number of steps in a planned run, or else 0.
         earlier_plans: The other plans that it has had in this run, from the first on.
         partners: The keys of the members with which it has kept pace.
         abandoned: The ids of the earlier attempts, which all members have given up for this run.
         is_successor: True if this member has come with the checkpoint of another machine.
-        is_frozen: True once this member has agreed on the final model with the others.
-        final_steps: This member's steps at that end.
-        is_planned: True if it has finished as a planned run, or as one that the creator has ended.
-        is_final: True if this member has stayed for that end, and so has the final model.
-        has_missing: True if another member has missed that end, and may yet ask for the model.
+        final_steps: This member's steps when it finished.
+        has_missing: True if another member has missed the end, and may yet ask for the model.
         is_archived: True once its ledger was dropped. Its final model remains.
         order: The run that this member has entered last has the highest value.
         schema: The digest of the model and the mode, which linked members have in common.
@@ -85,16 +96,14 @@ class Run:
     id: bytes
     swarm_id: bytes = field(default=b"", repr=False)
     state: RunState = RunState.JOINING
-    is_finished: bool = False
+    kind: RunKind = RunKind.UNKNOWN
+    end: RunEnd = RunEnd.NONE
     plan: int = 0
     earlier_plans: tuple[int, ...] = ()
     partners: tuple[bytes, ...] = field(default=(), repr=False)
     abandoned: tuple[bytes, ...] = field(default=(), repr=False)
     is_successor: bool = False
-    is_frozen: bool = False
     final_steps: int = 0
-    is_planned: bool = False
-    is_final: bool = False
     has_missing: bool = False
     is_archived: bool = False
     order: int = 0
@@ -107,14 +116,25 @@ class Run:
         return self.name or f"unnamed-{_number_of(self.directory)}"
 
     @property
+    def is_finished(self) -> bool:
+        """True if this member has ended it regularly, and False after an interruption."""
+        return self.end in (RunEnd.LEFT, RunEnd.FINAL)
+
+    @property
+    def is_over(self) -> bool:
+        """True if this member has finished it for good. One can return to an open-ended run."""
+        return self.end is RunEnd.FINAL or (self.is_finished and self.kind is RunKind.PLANNED)
+
+    @property
     def is_closed(self) -> bool:
         """True if it takes no further updates. Continuing it starts a new run from its model."""
-        return self.is_archived or self.is_planned
+        return self.is_archived or self.is_over
 
     @property
     def keeps_name(self) -> bool:
         """True if it is finished and has a result, which its name gives instead of a new run."""
-        return bool(self.name) and self.is_finished and (self.is_final or self.final_steps > 0)
+        has_result = self.end is RunEnd.FINAL or self.final_steps > 0
+        return bool(self.name) and self.is_finished and has_result
 
     def export(self, path: str | Path) -> None:
         """Write the model that the node served at the run's last checkpoint, as safetensors.
@@ -166,14 +186,10 @@ def find_run(runs: Sequence[Run], name: str | None) -> Run | None:
     return next((run for run in reversed(runs) if name in (None, run.name, run.label)), None)
 
 
-def finished_ids(runs: Sequence[Run], *, continued: Run | None) -> tuple[bytes, ...]:
-    """Return the ids of the runs that a member does not enter again, oldest first."""
+def left_runs(runs: Sequence[Run], *, continued: Run | None) -> list[Run]:
+    """Return the runs that a member does not enter again, oldest first."""
     latest = {run.id: run for run in runs}  # A member may have returned to an archived run.
-    return tuple(
-        run.id
-        for run in latest.values()
-        if run.is_finished and (run != continued or run.is_planned)
-    )
+    return [run for run in latest.values() if run.is_over or (run.is_finished and run != continued)]
 
 
 def data_directory_of(directory: Path) -> Path:
@@ -205,16 +221,15 @@ def save_run(run: Run) -> None:
 
 
 def mark_finished(
-    run: Run, *, steps: int, is_planned: bool, final_members: Sequence[Contribution] | None = None
+    run: Run, *, steps: int, final_members: Sequence[Contribution] | None = None
 ) -> None:
     """Record that this member has ended a run regularly. Raises `OSError` or `ConfigError`.
 
     `final_members` are those of the final model, or None if this member has not stayed for that.
     """
-    saved = replace(read_run(run.directory), is_finished=True, final_steps=steps)
+    end = RunEnd.LEFT if final_members is None else RunEnd.FINAL
     has_missing = any(member.is_missing for member in final_members or ())
-    is_final = final_members is not None
-    save_run(replace(saved, is_planned=is_planned, is_final=is_final, has_missing=has_missing))
+    save_run(replace(read_run(run.directory), end=end, final_steps=steps, has_missing=has_missing))
 
 
 def read_rollback(run: Run) -> RollbackOrder:

@@ -14,12 +14,13 @@ import json
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
 
 from p2pnode.storage.durable import Buffer, write_atomically
 
+TIED = "tied"  # The metadata's key for further names of tensors, as JSON.
 LENGTH_BYTES = 8  # The header's length, with which a file begins.
 HEADER_BYTES_MAX = 100_000_000  # The library's limit.
 PIECE_BYTES = 1 << 23  # Copied and hashed at a time. This takes 10 ms on a fast disk.
@@ -160,7 +161,8 @@ def extract(
 
     For example, `extract(checkpoint, ["model."], out, {})` writes a plain model file. If two
     tensors get the same name, the earlier prefix wins. Tensors that the metadata lists under
-    `complex` are stored in `source` as pairs of reals, and become complex again.
+    `complex` are stored in `source` as pairs of reals, and become complex again. Those under
+    `tied` are written under each of their names.
 
     Raises:
         ValueError: `source` is invalid, or has no matching tensor.
@@ -187,4 +189,22 @@ def extract(
     }
     if not entries:
         raise ValueError(f"it holds no '{prefixes[-1]}' tensors")
+    for alias, name in json.loads(header.metadata.get(TIED, "{}")).items():
+        entries[alias] = replace(entries[name], name=alias)
     return write_tensors(target, entries.values(), metadata)[1]
+
+
+def checksum_tensors(path: Path) -> str:
+    """Return the SHA-256 of a file's tensors. It leaves out the metadata, and counts of batches.
+
+    Raises:
+        ValueError: The file is invalid.
+    """
+    checksum = sha256()
+    with path.open("rb") as file:
+        for name, (_, _, first, last) in sorted(read_header(path).places.items()):
+            if not name.endswith("num_batches_tracked"):
+                file.seek(first)
+                for offset in range(first, last, PIECE_BYTES):
+                    checksum.update(file.read(min(PIECE_BYTES, last - offset)))
+    return checksum.hexdigest()

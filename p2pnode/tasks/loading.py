@@ -95,7 +95,7 @@ def make(
             # third of a simulated node's setup time.
             torch.default_generator.manual_seed(init_seed)
         with (
-            reporting_user_errors("task", f"task '{name}' failed", "fix it and try again"),
+            reporting_user_errors("task", f"task '{name}' failed"),
             task_context(directory, bootstrap),
         ):
             task = function(shard)
@@ -115,7 +115,7 @@ def _check_signature(name: str, function: TaskFunction, shard: Shard) -> None:
     except TypeError:
         raise ConfigError(
             f"task '{name}' must take one argument, the shard, not {signature}",
-            "fix it",
+            "define it as in `def make_task(shard)`",
             "pass the other arguments with functools.partial or as in 'make_task(width=8)'",
             code=ErrorCode.INVALID_TASK,
             subject="task",

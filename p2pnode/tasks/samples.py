@@ -256,7 +256,10 @@ class _Reader:
         except (RuntimeError, TypeError, ValueError) as error:
             raise SampleError(
                 _describe_shape_mismatch(indexed)
-                or f"samples cannot be batched: {first_line(error)}"
+                or with_hints(
+                    f"samples cannot be batched: {first_line(error)}",
+                    "pass Task a collate function that combines a list of them",
+                )
             ) from error
 
 

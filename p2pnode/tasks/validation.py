@@ -11,18 +11,17 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from itertools import chain
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, IterableDataset
 
 from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.learning.checks import check_model, check_optimizer, describe_outsiders, optimized_by
 from p2pnode.learning.forward import call_model
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.spsa.config import ScalarsConfig
@@ -166,7 +165,8 @@ def _check(task: Task, *, first_order: bool, is_known: bool) -> None:
     _check_numbers(task)
     _check_schedule(task.schedule)
     _try_data(task, "train_data", "test_data")
-    _try_optimizer(task, first_order)
+    if first_order:
+        _try_optimizer(task)
     _check_tensors(task)
 
 
@@ -217,19 +217,7 @@ def _check_model(model: object) -> None:
         raise _invalid("model", "model is a class", f"pass an instance: {model.__name__}(…)")
     if not isinstance(model, nn.Module):
         raise _invalid("model", f"model is {type(model).__name__}", "pass a torch.nn.Module")
-    for key, value in chain(model.named_parameters(), model.named_buffers()):
-        if value.is_meta:
-            raise _invalid(
-                "model",
-                f"'{key}' is on the meta device, without values",
-                "load the model's weights first",
-            )
-        if not is_lazy(value) and value.is_inference():
-            raise _invalid(
-                "model",
-                f"'{key}' can't be trained",
-                "create the model outside torch.inference_mode()",
-            )
+    check_model(model, code=ErrorCode.INVALID_TASK)
 
 
 def _check_loss(task: Task) -> None:
@@ -360,12 +348,32 @@ def _try_data(task: Task, *fields: str) -> None:
             size = evaluation_batch(task)
             indices = _trial_indices(getattr(task, field), len(samples))
             for start in range(0, len(indices), size):
-                _try_batch(field, task, samples, indices[start : start + size])
+                _try_evaluating(field, task, samples, indices[start : start + size])
     finally:
         task.model.train(was_training)
 
 
+def _try_evaluating(field: str, task: Task, samples: Samples, indices: list[int]) -> None:
+    """Name the mode as the cause if a batch fails only in evaluation mode, as a detector's does."""
+    try:
+        _try_batch(field, task, samples, indices)
+    except ConfigError as error:
+        task.model.train()  # The task is refused in any case.
+        try:
+            _try_batch(field, task, samples, indices)
+        except ConfigError:
+            raise error from error.__cause__
+        raise _invalid(
+            "model",
+            "the model yields a loss only in training mode, but a node also needs one in "
+            f"evaluation mode, where {error.headline}",
+            "let forward() compute the loss in both modes",
+            "or train it in your own loop, with p2pnode.join",
+        ) from error.__cause__
+
+
 def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> None:
+    batch = None
     try:
         batch = samples.take(indices)
         with autocast(task, samples.device):
@@ -376,9 +384,8 @@ def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> 
     except SampleError as error:
         raise _invalid(field, f"{field}: {error}") from error
     except Exception as error:
-        raise _mismatch(
-            field, f"model and loss don't fit {field}: failed {failure_location(error)}"
-        ) from error
+        line = f"model and loss don't fit {field}: failed {failure_location(error)}"
+        raise _mismatch(field, line, *_hints_for_dtypes(task.model, batch)) from error
     _check_loss_value(field, task, loss, outputs, batch)
     if not torch.isfinite(loss) and not find_nonfinite_samples(task, task.model, samples, indices):
         raise _nonfinite_loss(field, loss, batch)
@@ -388,6 +395,14 @@ def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> 
             "the loss doesn't depend on the model's parameters",
             "look for a no_grad() or detach() in between",
         )
+
+
+def _hints_for_dtypes(model: nn.Module, batch: Batch | None) -> list[str]:
+    data = tensors_in((batch.inputs, batch.targets)) if batch else ()
+    has_float64 = any(value.dtype == torch.float64 for value in data)
+    if has_float64 and all(value.dtype != torch.float64 for value in model.parameters()):
+        return ["the data are float64, as NumPy makes them, so convert them with .float()"]
+    return []
 
 
 def _check_loss_value(field: str, task: Task, loss: object, outputs: Any, batch: Batch) -> None:
@@ -455,24 +470,12 @@ def _trial_indices(data: object, count: int) -> list[int]:
     return indices
 
 
-def _try_optimizer(task: Task, first_order: bool) -> None:
-    """Check that there is something to train. If `first_order`, create a throwaway optimizer."""
-    parameters = trained_parameters(task.model)
-    if not parameters:
-        raise _invalid(
-            "model",
-            "the model has no parameters to train",
-            "check that not all are frozen",
-            "if its layers are in a plain list, use nn.ModuleList",
-        )
-    if not first_order:
-        return
+def _try_optimizer(task: Task) -> None:
+    """Create and check a throwaway optimizer."""
     try:
-        optimizer = task.optimizer(parameters)
+        optimizer = task.optimizer(trained_parameters(task.model))
     except Exception as error:
-        raise _invalid(
-            "optimizer", f"optimizer failed {failure_location(error)}", "fix it"
-        ) from error
+        raise _invalid("optimizer", f"optimizer failed {failure_location(error)}") from error
     if not isinstance(optimizer, torch.optim.Optimizer):
         has_scheduler = any(isinstance(part, LRScheduler) for part in leaves(optimizer))
         hint = " alone, and pass Task a schedule instead of schedulers" if has_scheduler else ""
@@ -481,6 +484,9 @@ def _try_optimizer(task: Task, first_order: bool) -> None:
             f"optimizer returns {type(optimizer).__name__}",
             f"return a torch.optim.Optimizer{hint}",
         )
+    check_optimizer(optimizer)
+    if problem := describe_outsiders(optimized_by(optimizer), task.model):
+        raise _invalid("optimizer", problem, "make them a part of the model")
     if any("initial_lr" in group for group in optimizer.param_groups):
         raise _invalid(
             "optimizer",

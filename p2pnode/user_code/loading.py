@@ -169,7 +169,7 @@ def _load_module(subject: str, spec: str, name: str) -> ModuleType:
 
 
 @contextmanager
-def reporting_user_errors(subject: str, prefix: str, remedy: str = "fix it") -> Iterator[None]:
+def reporting_user_errors(subject: str, prefix: str, *hints: str) -> Iterator[None]:
     """Convert any failure of the user's code to a `ConfigError` whose message starts with `prefix`.
 
     `sys.argv` is truncated meanwhile, because a script that parses its arguments must not see ours.
@@ -190,7 +190,7 @@ def reporting_user_errors(subject: str, prefix: str, remedy: str = "fix it") -> 
     except Exception as error:
         raise ConfigError(
             f"{prefix} {failure_location(error)}",
-            remedy,
+            *hints,
             code=ErrorCode.TASK_FAILED,
             subject=subject,
         ) from error

@@ -8,6 +8,7 @@ from inspect import isclass
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext, ModeSettings
 from p2pnode.protocols.modes import UserMode, base_mode, make_settings
+from p2pnode.protocols.pausing import PausableMode
 from p2pnode.protocols.registry import is_user_code
 from p2pnode.user_code.loading import load_code, name_of, reporting_user_errors, unbound
 
@@ -39,6 +40,6 @@ def mode_settings(mode: object, options: Mapping[str, object]) -> ModeSettings:
                 instance.events,
                 float(instance.deadline),
             )  # The core needs these.
-        return instance
+        return PausableMode(instance, context)
 
     return UserMode(mode_class.__name__, create)

@@ -145,6 +145,7 @@ class ReportKind(Enum):
     REFUSED = "refused"  # The swarm, schema or version differs. Both sides report it.
     BANNED = "banned"  # A peer refused this node because the swarm has banned it.
     OTHER_CLASSES = "other_classes"  # A peer names some classes differently. Learning continues.
+    OTHER_KIND = "other_kind"  # A member has a plan in an open-ended run, or none in a planned run.
     OTHER_FUNCTION = "other_function"  # A peer's model has other traits. Learning continues.
     SAME_FUNCTION = "same_function"  # A peer's model has no trait that differs.
     JOINED = "joined"  # A peer entered the active view.

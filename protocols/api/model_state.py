@@ -13,6 +13,7 @@ from p2pnode.protocols.api.jobs import PooledStatistics, PrivacySpent
 from p2pnode.protocols.api.phases import EndReason, Phase
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.protocols.wire.messages import RunKind
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,6 +21,7 @@ class Pace:
     """What a planned run requires of this node. The defaults are those of an open-ended run.
 
     Attributes:
+        kind: That of the run.
         plan: This node's number of steps in the whole run, or 0 if it has no plan.
         longest_plan: The largest of all members' plans.
         members: The number of members that are waited for, including this node.
@@ -35,6 +37,7 @@ class Pace:
         needs_all_links: True if no step is possible without a link to each member.
     """
 
+    kind: RunKind = RunKind.OPEN_ENDED
     phase: Phase = Phase.TRAINING
     end_reason: EndReason = EndReason.NONE
     plan: int = 0

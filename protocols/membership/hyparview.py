@@ -26,7 +26,7 @@ import math
 from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import chain
 
-from p2pnode.protocols.api.effects import Hangup, ReportKind
+from p2pnode.protocols.api.effects import Hangup, Report, ReportKind
 from p2pnode.protocols.api.links import PENALTY_DUPLICATE, Link, LinkState, median_round_trip_s
 from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.api.turn import Randomness, Turn
@@ -411,7 +411,7 @@ class Membership:
         self.address_book.on_active(link.peer)
         self.failure_detector.watch(link)
         self.dialer.succeeded(link.peer)
-        turn.report(ReportKind.JOINED, link.peer, "active peer")
+        turn.add(Report(ReportKind.JOINED, link.peer, "active peer", peer_name=link.handshake.name))
         if link.dialed and self._fixed is None and len(self.passive) < PASSIVE_VIEW_MAX // 2:
             self._shuffle_if_affordable(link, turn)
 

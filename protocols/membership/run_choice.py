@@ -1,12 +1,12 @@
 """Decide which run a starting member enters, from the other members' notices.
 
-1. A member returns to an interrupted run in which it has met others, unless a member has finished
-   that run. It ignores all who are in another run, or must return to one.
-2. If a member is in a run of the same name, join it. A run does not count if this member has
-   finished it, or if it is new to this member and another member that is choosing has finished it.
+1. A member returns to an interrupted run in which it has met others, unless a member has seen that
+   run end for all. It ignores all who are in another run, or must return to one.
+2. If a member is in a run of the same name, join it. A run does not count if this member has left
+   it, or if it is new to this member and another member that is choosing has seen it end.
 3. Otherwise the members that are choosing have a leader, and the others wait for it. A member with
-   an interrupted run leads, unless one of them has finished that run. Among equals, the member that
-   comes first in the roster leads, so the creator precedes its guests.
+   an interrupted run leads, unless that run has ended. Among equals, the member that comes first in
+   the roster leads, so the creator precedes its guests.
 
 A member listens before it asks. So of two members that start at once, at least one reaches the
 other, and both then have both notices. Members that cannot reach each other start separate runs.
@@ -54,11 +54,12 @@ def choose_run(
     """
     ranks = {peer: rank for rank, peer in enumerate(dict.fromkeys([*members, me.peer]))}
     partners = [each for each in visitors if each.peer in ranks and may_meet(me.notice, each)]
-    if me.notice.is_shared and not any(me.notice.run in each.notice.finished for each in partners):
+    if me.notice.is_shared and not any(me.notice.run in each.notice.ended for each in partners):
         partners = [each for each in partners if not _is_bound_elsewhere(me.notice, each.notice)]
     choosing = [me, *(each for each in partners if each.notice.stage is RunStage.CHOOSING)]
-    finished = {run for each in choosing for run in each.notice.finished}
-    closed = finished - {me.notice.run}
+    left = {run for each in choosing for run in each.notice.left}
+    ended = {run for each in choosing for run in each.notice.ended}
+    closed = ended - {me.notice.run}
     entered = [each for each in partners if each not in choosing and each.notice.run not in closed]
 
     def preference(visitor: Visitor) -> tuple[bool, bool, int]:
@@ -69,7 +70,9 @@ def choose_run(
         return Follow(min(entered, key=preference))
 
     def resumes(visitor: Visitor) -> bool:
-        return bool(visitor.notice.run) and visitor.notice.run not in finished
+        # A member that has no partners to return to begins a run that all can enter.
+        notice = visitor.notice
+        return bool(notice.run) and notice.run not in (ended if notice.is_shared else left)
 
     def precedence(visitor: Visitor) -> tuple[bool, bool, bool, int]:
         notice = visitor.notice
@@ -84,7 +87,7 @@ def choose_run(
 
 def _is_bound_elsewhere(own: RunNotice, other: RunNotice) -> bool:
     is_free = other.stage is RunStage.CHOOSING and not other.is_shared
-    return not is_free and other.run != own.run and other.run not in own.finished
+    return not is_free and other.run != own.run and other.run not in own.left
 
 
 def may_meet(own: RunNotice, visitor: Visitor) -> bool:
@@ -93,7 +96,7 @@ def may_meet(own: RunNotice, visitor: Visitor) -> bool:
     if visitor.absent_s is not None:
         return False
     if notice.stage is not RunStage.CHOOSING and (
-        len(notice.run) != RUN_BYTES or notice.run in own.finished
+        len(notice.run) != RUN_BYTES or notice.run in own.left
     ):
         return False
     takes_any = notice.takes_any and notice.stage is RunStage.CHOOSING
@@ -103,6 +106,6 @@ def may_meet(own: RunNotice, visitor: Visitor) -> bool:
 def is_on_the_way(own: RunNotice, visitor: Visitor) -> bool:
     """Return True if a visitor is about to enter the run that this member is in."""
     notice = visitor.notice
-    if not may_meet(own, visitor) or own.run in notice.finished:
+    if not may_meet(own, visitor) or own.run in notice.left:
         return False
     return notice.stage is RunStage.CHOOSING or notice.run == own.run

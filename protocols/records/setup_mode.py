@@ -108,9 +108,10 @@ class SetupSettings:
 
 @dataclass(frozen=True, slots=True)
 class SetupStatus:
-    """The other members that were refused, and have not returned."""
+    """The other members that were refused and have not returned, and whether this node was."""
 
     refused: tuple[RefusedMember, ...] = ()
+    was_refused: bool = False
 
 
 class SetupMode(RecordStore[SetupRecord]):
@@ -233,8 +234,8 @@ class SetupMode(RecordStore[SetupRecord]):
         self.publish(record, now)
 
     def status(self) -> SetupStatus:
-        """Return the refusals that the other members have stated."""
-        records = [each for each in self._records(*_REFUSALS) if each.author != self._me]
+        """Return the refusals that the members have stated."""
+        records = self._records(*_REFUSALS)
         if not records or (run := self._run_record()) is None:
             return SetupStatus()
         refused = (
@@ -244,8 +245,10 @@ class SetupMode(RecordStore[SetupRecord]):
                 difference=_describe_difference(record.statement, record.setup, run),
             )
             for record in records
+            if record.author != self._me
         )
-        return SetupStatus(tuple(refused))
+        was_refused = any(record.author == self._me for record in records)
+        return SetupStatus(tuple(refused), was_refused)
 
 
 def _compare(own: Setup, run: Setup) -> Statement:

@@ -160,11 +160,37 @@ class RunStage(IntEnum):
 
 
 class RunKind(IntEnum):
-    """Whether the members of a run have plans."""
+    """Whether the members of a run have plans. Its first member that trains decides that."""
 
-    ANY = 0  # The sender does not train, and has met nobody who does.
+    UNKNOWN = 0  # This member only evaluates, and has met nobody who trains.
     OPEN_ENDED = 1
     PLANNED = 2
+
+    @staticmethod
+    def of(*, plan: int, trains: bool) -> RunKind:
+        """Return the kind that a member needs.
+
+        Args:
+            plan: Its number of steps, or 0 if it has none.
+            trains: False if it only evaluates.
+
+        Returns:
+            `UNKNOWN` if it fits both kinds.
+        """
+        if plan:
+            return RunKind.PLANNED
+        return RunKind.OPEN_ENDED if trains else RunKind.UNKNOWN
+
+    def excludes(self, other: RunKind) -> bool:
+        """Compare two kinds.
+
+        Args:
+            other: That of a member or a run.
+
+        Returns:
+            True if both are known, and differ.
+        """
+        return {self, other} == {RunKind.OPEN_ENDED, RunKind.PLANNED}
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,8 +221,10 @@ class RunNotice(Message):
         name: The run's name. Empty if the user gave none.
         member: The sender's own name, if it shares that.
         takes_any: True if the sender would join a run of any name.
-        finished: The latest runs that the sender has finished, and will not enter again.
+        left: The latest runs that the sender will not enter again. They may go on without it.
+        ended: Those of them that it has seen end for all members.
         rollback: The order with which the run began, if any.
+        kind: That of the run. While choosing, the kind that the sender needs.
         is_shared: While choosing, True if the sender has met other members in `run`.
         starts_over: While choosing, True if the sender is at step 0, and can take its whole plan.
         abandoned: The earlier attempts that the sender has given up for `run`.
@@ -208,9 +236,10 @@ class RunNotice(Message):
     name: Annotated[str, Cap(RUN_NAME_BYTES_MAX)] = ""
     member: Annotated[str, Cap(RUN_NAME_BYTES_MAX)] = ""
     takes_any: bool = False
-    finished: Annotated[tuple[RunId, ...], Cap(FINISHED_RUNS_MAX)] = ()
+    left: Annotated[tuple[RunId, ...], Cap(FINISHED_RUNS_MAX)] = ()
+    ended: Annotated[tuple[RunId, ...], Cap(FINISHED_RUNS_MAX)] = ()
     rollback: RollbackOrder = NO_ROLLBACK
-    kind: RunKind = RunKind.ANY
+    kind: RunKind = RunKind.UNKNOWN
     is_shared: bool = False
     starts_over: bool = False
     abandoned: Annotated[tuple[RunId, ...], Cap(FINISHED_RUNS_MAX)] = ()

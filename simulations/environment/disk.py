@@ -58,6 +58,7 @@ class SimulatedDisk:
     batches: dict[tuple[LogId, int, int], SignedBatch] = field(default_factory=dict)
     ledger_checkpoint: bytes = b""
     bases: tuple[PrefixHash, ...] = ()  # Where the stored batches of each log begin.
+    stride_limit: dict[str, float] = field(default_factory=dict)  # Its `state_dict`.
     # Membership records.
     records: list[tuple[RecordKind, SignedRecord]] = field(default_factory=list)
     checkpoints: list[SimulatedCheckpoint] = field(default_factory=list)  # Oldest first.

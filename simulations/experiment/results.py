@@ -28,7 +28,8 @@ class SimulationResult:
     Attributes:
         runs: Each arm's runs by its label, one per seed. Baselines are arms too.
         failures: A message for each run that has crashed, diverged or missed its target.
-        warnings: A message for each run that learned nothing, or did worse than node 0 alone.
+        warnings: A message for each run that learned nothing, did worse than node 0 alone, or
+            ended before one of its faults.
         paper: The publication that the scenario reproduces, if any.
     """
 
@@ -177,6 +178,8 @@ class SimulationResult:
 
 
 def _problems(run: Result) -> Iterator[str]:
+    if run.series and (late := run.scenario.faults_after(run.series[-1].t)):
+        yield f"the run has ended before {late[0]}, so that fault never happened"
     if run.is_worse_than_alone:
         yield (
             "the swarm did worse than node 0 alone at the same learning rate "

@@ -33,6 +33,7 @@ class FaultPlan:
         self._world = environment.world
         self._rules = environment.network.rules
         self._start_s = environment.scenario.start_s
+        self._seconds = environment.scenario.seconds
         self._swarm = swarm
         self.nodes = range(environment.scenario.nodes)
         self.rng = environment.world.randomness("user faults")
@@ -100,3 +101,5 @@ class FaultPlan:
             raise ValueError(f"expected nodes from 0 to {self.nodes[-1]}, got {unknown[0]!r}")
         if not 0 <= at < until:
             raise ValueError(f"expected 0 <= at < until, got {at} and {until}")
+        if at >= self._seconds:
+            raise ValueError(f"expected a time before the run's end at {self._seconds}, got {at}")

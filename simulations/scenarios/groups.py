@@ -50,6 +50,8 @@ DETAILS = {
     "min_members": "steps",
     "patience_s": "steps",
     "partition_s": "partition_for_s",
+    "absent_s": "absent",
+    "disaster_s": "loss_fraction",
     "gone_s": "gone",
     "gone_per_minute": "gone",
     "attackers": "attack",

@@ -218,6 +218,13 @@ def _find(source: str) -> Path:
     named = SHIPPED / f"{source.removesuffix('.toml')}.toml"
     if path.name == source and named.is_file():
         return named
+    if ":" in source or path.suffix == ".py":
+        raise ConfigError(
+            f"expected a scenario, but {source} looks like a task",
+            "pass it with --task, or in Python as the first argument",
+            code=ErrorCode.UNKNOWN_NAME,
+            subject=source,
+        )
     raise ConfigError(
         f"unknown scenario {source}: expected a TOML file or one of {', '.join(shipped())}.",
         code=ErrorCode.UNKNOWN_NAME,

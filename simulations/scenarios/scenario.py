@@ -143,6 +143,16 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
             for node in range(start, min(end, start + self.bootstraps))
         )
 
+    def faults_after(self, seconds: float) -> list[str]:
+        """Return the keys of the faults that have not begun by this time."""
+        sizes = {
+            "gone_s": self.gone,
+            "absent_s": self.absent,
+            "disaster_s": self.loss_fraction,
+            "partition_s": self.partition_for_s,
+        }
+        return [key for key, size in sizes.items() if size and getattr(self, key) >= seconds]
+
     @property
     def without_faults(self) -> Scenario:
         """The same run without faults."""
@@ -231,11 +241,10 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
             "islands_until_s",
             with_hints("islands_until_s is after the end", "lower it", "leave it out"),
         )
-    if scenario.gone and scenario.gone_s >= scenario.seconds:
-        yield (
-            "gone_s",
-            with_hints("the run ends before any node is gone", "lower gone_s", "leave out gone"),
-        )
+    if late := scenario.faults_after(scenario.seconds - scenario.heal_s):
+        end = "faults end" if scenario.heal_s else "the run ends"
+        line = f"{end} before {late[0]}, so that fault would never happen"
+        yield late[0], with_hints(line, f"lower {late[0]}", "raise seconds")
     if scenario.bootstraps > scenario.nodes:
         yield "bootstraps", with_hints("there are more bootstraps than nodes", "lower bootstraps")
     if scenario.honest_nodes - scenario.poisoners < scenario.bootstraps:

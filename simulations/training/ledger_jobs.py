@@ -11,6 +11,7 @@ from p2pnode.protocols.api.jobs import LedgerJob, RollBack, RolledBack, SaveSum,
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.simulations.environment.disk import SimulatedDisk
 from p2pnode.simulations.training.ledger_model import BlobKeeper, LedgerModel
+from p2pnode.simulations.training.sparse import SparseLedgerModel
 
 APPLY_S = 0.01  # Duration of every job except training.
 
@@ -40,6 +41,9 @@ class SimulatedLedgerJobs:
         self._unwritten: list[tuple[tuple[PrefixHash, ...], bytes]] = []
         model.store.attach(host, latest=disk.ledger_checkpoint)
         self._restore(discard_progress=False)
+        self._limit = model.learner.rounds.limit if isinstance(model, SparseLedgerModel) else None
+        if self._limit is not None and disk.stride_limit:
+            self._limit.load_state_dict(disk.stride_limit)
 
     def seconds(self, effect: LedgerJob) -> float:
         """Return the time that a job takes."""
@@ -51,14 +55,17 @@ class SimulatedLedgerJobs:
         """Run a job whose time has elapsed, and return the resulting event."""
         match effect:
             case TakeSteps():
-                return self.model.train(effect)
+                result = self.model.train(effect)
+                if self._limit is not None:  # A real node saves it at least when it matters.
+                    self._disk.stride_limit = self._limit.state_dict()
+                return result
             case SaveSum():
                 return self._save(effect)
             case RollBack():
                 self._restore(discard_progress=True)
                 return RolledBack()
-        result: Event = self.model.learner.answer(effect)
-        return result
+        answer: Event = self.model.learner.answer(effect)
+        return answer
 
     def written(self, effect: AppendLedger | TrimLedger) -> None:
         """Apply a completed write to the disk."""

@@ -6,6 +6,7 @@ import torch
 from torch import nn
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.checks import describe_outsiders, optimized_by
 from p2pnode.protocols.encoding import tensors
 
 
@@ -15,9 +16,7 @@ def cloned(state: tensors.Model) -> tensors.State:
 
 def check_optimizer_owns_model(optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
     """Raise `ConfigError` if the optimizer holds parameters of another model."""
-    if not set(model.parameters()).issuperset(
-        parameter for group in optimizer.param_groups for parameter in group["params"]
-    ):
+    if describe_outsiders(optimized_by(optimizer), model):
         raise ConfigError(
             "the task's optimizer holds parameters of another model",
             "set lr",

@@ -6,17 +6,27 @@ import pytest
 
 from tests.campaign.members.plan import Data, Run, Workload
 from tests.campaign.members.trial import Check
-from tests.campaign.scripts.plan import Fault, Kind, Plan
+from tests.campaign.scripts.plan import Fault, Kind, Plan, Resuming
 from tests.campaign.scripts.trial import Trial
 
 WORKLOAD = Workload(size=3, data=Data.SKEWED, run=Run.PLANNED, seed=0)
 REBOOT = Fault(kind=Kind.REBOOT, member=1, position=0.7, seconds=40)
+OTHER_KIND = Fault(kind=Kind.OTHER_KIND, member=1, position=0.5, seconds=10)
+LEAVES = Fault(kind=Kind.LEAVES, member=1, position=0.5, seconds=20)
 REQUEUE = Fault(kind=Kind.REQUEUE, member=0)
 
 
 @pytest.mark.smoke
 def test_members_save_one_good_file_after_a_reboot_and_a_requeue() -> None:
     assert not Trial(Plan(workload=WORKLOAD, faults=(REBOOT, REQUEUE))).run().failures
+
+
+@pytest.mark.quality
+@pytest.mark.parametrize("fault", [OTHER_KIND, LEAVES], ids=lambda fault: fault.kind.name)
+def test_one_member_cannot_change_the_others_run(fault: Fault) -> None:
+    assert (
+        not Trial(Plan(workload=WORKLOAD, resuming=Resuming.SKIP, faults=(fault,))).run().failures
+    )
 
 
 @pytest.mark.quality
@@ -43,6 +53,13 @@ def test_the_same_plan_gives_the_same_model() -> None:
             REQUEUE,
             Check.END,
             id="a finished run starts again",
+        ),
+        pytest.param(
+            "p2pnode.protocols.wire.messages.RunKind.excludes",
+            lambda kind, other: False,
+            OTHER_KIND,
+            Check.KIND,
+            id="a run changes its kind",
         ),
     ],
 )

@@ -196,3 +196,24 @@ def test_modes_have_unique_names_and_require_their_own_settings() -> None:
             make_core(0, modes=wrong)
     settings: Any = make_settings("models", {"local_steps": 7, "nodes": 3})
     assert settings.local_steps == 7, "a mode that is not requested is left out"
+
+
+@pytest.mark.parametrize("reason", list(ev.PauseReason))
+@pytest.mark.parametrize("mode", [EXAMPLE])
+def test_a_users_mode_is_paused_without_its_help(mode: str, reason: ev.PauseReason) -> None:
+    swarm = swarm_in(mode)
+    swarm.run(3)
+
+    def steps_within(seconds: float) -> int:
+        before = swarm[0].core.status(swarm.now).steps
+        swarm.run(seconds)
+        return swarm[0].core.status(swarm.now).steps - before
+
+    for number in range(4):
+        swarm.post(number, ev.Pause(True, reason))
+    swarm.run(2)
+    if reason is not ev.PauseReason.IDLE:  # Without progress records, idle members wake each other.
+        assert not steps_within(3)
+    swarm.post(0, ev.Pause(False))
+    assert steps_within(3)
+    assert not swarm.faults

@@ -75,3 +75,18 @@ def test_a_newcomer_is_served_while_another_peer_is_ignored() -> None:
 
 def test_a_member_that_has_needed_long_itself_serves_longer() -> None:
     assert Member(own_rounds=500).run(1500, ANN) == 1500
+
+
+def test_a_peer_that_is_satisfied_at_the_end_of_each_round_is_limited_too() -> None:
+    member = Member()
+    rounds = 0
+    for _ in range(20_000):
+        member.model.satisfied = frozenset()
+        member.rule.on_update(ANN, member.now)
+        has_begun = member.rule.may_train
+        member.now += 1
+        member.model.satisfied = frozenset({ANN})
+        if has_begun:
+            member.rule.on_round(member.now)
+            rounds += 1
+    assert SERVED_ROUNDS_MIN < rounds < 0.1 * member.now

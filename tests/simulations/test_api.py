@@ -25,6 +25,7 @@ from p2pnode.simulations.scenarios.loading import build
 from p2pnode.tasks.digits import digits
 from tests.fuzzer.checked import CheckedSimulation
 from tests.project.house_rules import ROOT
+from tests.support.commands import command
 from tests.support.errors import raises
 
 SMALL: dict[str, Any] = {"nodes": 3, "seconds": 3, "start_s": 0.2, "evaluate_s": 1, "step_s": 0.1}
@@ -253,3 +254,36 @@ def test_says_if_the_swarm_did_worse_than_alone() -> None:
     (warning,) = result.warnings
     assert warning.startswith("merge=Zeros: the swarm did worse than node 0 alone")
     assert warning in str(result)
+
+
+@pytest.mark.parametrize(
+    ("key", "fault"),
+    [
+        ("partition_s", {"partition_for_s": 2}),
+        ("absent_s", {"absent": 0.5}),
+        ("disaster_s", {"loss_fraction": 0.5}),
+        ("gone_s", {"gone": 0.5}),
+    ],
+)
+def test_refuses_a_fault_after_the_end(key: str, fault: dict[str, Any]) -> None:
+    with raises(ErrorCode.CONFLICTING_SETTINGS, key):
+        p2pnode.simulate(digits, **SMALL, **fault, **{key: 20})
+
+
+def test_refuses_an_own_fault_after_the_end() -> None:
+    with pytest.raises(p2pnode.ConfigError, match="before the run's end"):
+        p2pnode.simulate(digits, **SMALL, faults=lambda plan: plan.partition([0], at=20))
+
+
+def test_warns_if_a_plan_ends_before_its_fault() -> None:
+    keys = SMALL | {"seconds": 60, "steps": [20], "partition_s": 50, "partition_for_s": 2}
+    assert "partition_s" in "".join(p2pnode.simulate(digits, **keys).warnings)
+
+
+def test_the_command_simulates_a_task_without_a_scenario() -> None:
+    task = "tests/support/tasks.py:make_task"
+    result = command("simulate", "--task", task, "--set", "nodes=2", "--set", "seconds=3", "--json")
+    assert result.returncode == 0, result.stderr
+    assert task in result.stdout
+    assert "--task" in command("simulate", task).stderr
+    assert command("simulate").returncode == 2

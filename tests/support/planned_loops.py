@@ -17,6 +17,7 @@ from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus
 from p2pnode.protocols.sparse.sync_interval import earliest_step, latest_step
+from p2pnode.protocols.wire.messages import RunKind
 from tests.support.core import roster_of
 from tests.support.fake_ledgers import TINY, LedgerNode
 from tests.support.swarm import Swarm
@@ -129,8 +130,10 @@ class Loop(LedgerNode):
         **options: Any,
     ) -> Core:
         """With `is_closed`, the swarm has a roster, so that members can be banned."""
+        is_planned = any(member.plan for member in self.swarm.members)
         progress = ProgressSettings(
             name=str(self.number),
+            kind=RunKind.PLANNED if is_planned else RunKind.UNKNOWN,
             plan=self.plan,
             patience_s=patience_s,
             min_members=min_members,

@@ -29,7 +29,7 @@ from p2pnode.storage.safetensors import read_header, write_tensors
 CHECKPOINT_FORMAT = "p2pnode checkpoint 1"
 _DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
 MERGED_PREFIX = "merged"  # Of the tensors to export, if they are not those that training continues.
-DROPPED_STATE_KEY = "dropped"
+STRIDES_STATE_KEY = "strides"
 ENDING_STATE_KEY = "ending"  # Which weights a loop was left with, once it has left its run.
 PLAN_STATE_KEY = "plan"  # Of a loop, which may return with another.
 PUBLISHED_STATE_KEY = "published"

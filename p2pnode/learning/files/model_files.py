@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
+from collections import defaultdict
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 from torch import nn
@@ -12,18 +15,67 @@ from p2pnode.learning.files.packing import tensor_entries
 from p2pnode.protocols.encoding.streamed import Source, copy_into, sources_of
 from p2pnode.protocols.encoding.tensors import Model, State, named_tensors, parameters_of, state_of
 from p2pnode.storage.durable import write_atomically
-from p2pnode.storage.safetensors import encode_file
+from p2pnode.storage.exports import PARTIAL_KEY, WRAPPED_KEY
+from p2pnode.storage.safetensors import TIED, encode_file
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ModelLayout:
+    """What it takes to load a file into a model.
+
+    Attributes:
+        names: Those of its `state_dict`, without the prefixes of wrappers.
+        ties: The groups of names that stand for one parameter.
+        is_wrapped: True if a wrapper, such as `torch.compile`, adds such a prefix.
+    """
+
+    names: frozenset[str]
+    ties: tuple[tuple[str, ...], ...]
+    is_wrapped: bool
+
+    @staticmethod
+    def of(model: nn.Module) -> ModelLayout:
+        """Return the layout that a model has now."""
+        parameters = parameters_of(model)
+        groups = defaultdict[int, list[str]](list)
+        for name, value in parameters.items():
+            groups[id(value)].append(name)
+        keys = type(model).state_dict(model).keys()
+        extra_state = (key for key in keys if key.endswith("_extra_state"))
+        return ModelLayout(
+            names=frozenset([*dict(named_tensors(model)), *extra_state]),
+            ties=tuple(tuple(names) for names in groups.values() if len(names) > 1),
+            is_wrapped=not keys >= parameters.keys(),
+        )
+
+    def describe_file(self, saved: Collection[str]) -> dict[str, str]:
+        """Return the metadata of a file with these tensors; see `storage.exports`."""
+        aliases = {
+            alias: name
+            for names in self.ties
+            for name in names
+            for alias in names
+            if name in saved and alias not in saved
+        }
+        metadata = {TIED: json.dumps(aliases)} if aliases else {}
+        if self.names - {*saved, *aliases}:
+            metadata[PARTIAL_KEY] = "yes"
+        if self.is_wrapped:
+            metadata[WRAPPED_KEY] = "yes"
+        return metadata
 
 
 def save_model(model: nn.Module, path: Path, metadata: dict[str, str]) -> None:
     """Atomically write `model`, except for its frozen parameters. Raises ConfigError."""
     frozen = {name for name, value in parameters_of(model).items() if not value.requires_grad}
     state = {name: value for name, value in named_tensors(model) if name not in frozen}
-    write_model(state, path, metadata | partial_metadata(model, state))
+    write_model(state, path, metadata | ModelLayout.of(model).describe_file(state))
 
 
 def write_model(state: Mapping[str, Source], path: Path, metadata: dict[str, str]) -> None:
-    """Atomically write tensors as safetensors. Raises ConfigError."""
+    """Atomically write tensors as safetensors, tied ones under all names. Raises ConfigError."""
+    aliases = json.loads(metadata.get(TIED, "{}"))
+    state = {**state, **{alias: state[name] for alias, name in aliases.items()}}
     try:
         write_atomically(path, encode_file(tensor_entries(state), metadata))
     except OSError as error:
@@ -33,11 +85,6 @@ def write_model(state: Mapping[str, Source], path: Path, metadata: dict[str, str
             code=ErrorCode.UNWRITABLE_FILE,
             subject=str(path),
         ) from None
-
-
-def partial_metadata(model: nn.Module, names: Collection[str]) -> dict[str, str]:
-    """Return metadata that marks a file as needing `strict=False`, if `names` are incomplete."""
-    return {"partial": "yes"} if any(name not in names for name, _ in named_tensors(model)) else {}
 
 
 def copy_trained_state(model: nn.Module) -> State:

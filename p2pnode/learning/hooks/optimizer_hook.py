@@ -26,7 +26,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import LBFGS, SGD, Adam, AdamW, NAdam, Optimizer, RAdam, RMSprop
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.checks import check_optimizer
 from p2pnode.learning.hooks.games import GameDetector
 from p2pnode.learning.hooks.step_hook import StepArguments, StepHook, on_gradients
 from p2pnode.learning.running_statistics import GradientClipper, is_frozen
@@ -264,18 +264,6 @@ class OptimizerHook(StepHook):
             rate = max(rate, base)
         self._peak_rates[name] = max(self._peak_rates.get(name, 0.0), rate)
         return self._peak_rates[name]
-
-
-def check_optimizer(optimizer: Optimizer) -> None:
-    """Raise `ConfigError` for a Schedule-Free optimizer (Defazio et al. 2024, arXiv 2405.15682)."""
-    if any("train_mode" in group for group in optimizer.param_groups):
-        raise ConfigError(
-            f"the optimizer {type(optimizer).__name__} is schedule-free: it computes the model to "
-            "evaluate from its own copy of the weights, which lacks the peers' updates",
-            "use AdamW or SGD with a learning-rate schedule",
-            code=ErrorCode.UNSUPPORTED_MODEL,
-            subject="optimizer",
-        )
 
 
 def read_rate(value: object) -> float:

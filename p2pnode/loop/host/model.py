@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
+from p2pnode.learning.files.model_files import ModelLayout
 from p2pnode.learning.forward import call_model, evaluating, holding
 from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
 from p2pnode.learning.running_statistics import RunningStatistics
@@ -51,6 +52,7 @@ class LoopModel:
         steps: Number of optimizer steps so far.
         thread: The thread that has taken the last step.
         has_stepped: True once `step` has been called.
+        layout: The model's, at `join`.
         has_ended: True once the loop has left the swarm.
         is_evaluating: True inside `holding`, where the user's `evaluate` runs.
         sync_interval: In a distributed job, the steps between two exchanges.
@@ -79,6 +81,7 @@ class LoopModel:
         self.steps = 0
         self.thread = threading.current_thread()
         self.has_stepped = False
+        self.layout = ModelLayout.of(model)
         self.has_ended = False
         self.is_evaluating = False
         self.sync_interval = 1 if ranks is None else RANK_SYNC_INTERVAL

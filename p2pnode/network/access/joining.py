@@ -31,6 +31,7 @@ from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, pe
 from p2pnode.protocols.wire.members import sign_creator_admission
 from p2pnode.protocols.wire.messages import RecordKind
 from p2pnode.status.network import AccessState
+from p2pnode.storage.runs import read_runs
 from p2pnode.storage.store import Store
 
 
@@ -137,13 +138,23 @@ def join_addresses(text: str, access: Access | OpenAccess | None) -> tuple[str, 
 
 
 def _apply_configured_mode(config: Config, ring: Keyring, store: Store) -> Keyring:
-    """Save the mode that the user chose, so that later invitations carry it too."""
+    """Save the mode that the user chose, unless members or a run rely on another."""
     if config.mode == AUTO:
         return ring
     swarm_mode = config.swarm_mode()
-    if swarm_mode != ring.swarm_mode:
-        ring = replace(ring, swarm_mode=swarm_mode)
-        _save(store, ring)
+    if swarm_mode == ring.swarm_mode:
+        return ring
+    has_trained = any(run.swarm_id == ring.swarm_id for run in read_runs(store.directory))
+    if has_trained or not ring.created:
+        raise ConfigError(
+            f"swarm '{ring.swarm}' uses mode {ring.swarm_mode}, not {config.mode}",
+            "remove the mode setting",
+            "to change the mode, create a new swarm in another data directory",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="mode",
+        )
+    ring = replace(ring, swarm_mode=swarm_mode)
+    _save(store, ring)
     return ring
 
 

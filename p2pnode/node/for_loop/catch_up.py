@@ -114,7 +114,7 @@ class CatchUp:
         if not self._needs_peer or core.peers or core.connecting_count:
             return
         self._driver.check_not_refused()
-        if any(self._entry.notice.run in each.notice.finished for each in core.visitors):
+        if any(self._entry.notice.run in each.notice.left for each in core.visitors):
             raise ConfigError(
                 "the other members finished the run while this member was joining it",
                 "start again, and have all members wait for each other before they train",

@@ -10,10 +10,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from p2pnode.errors import ConfigError, DiskError, P2PNodeError
+from p2pnode.errors import ConfigError, DiskError, P2PNodeError, with_hints
 from p2pnode.ipc.calls import (
     ApplyArrived,
     AwaitUpdates,
+    Banned,
     CallMean,
     CheckSetup,
     CreateInvitation,
@@ -40,6 +41,7 @@ from p2pnode.ipc.calls import (
 from p2pnode.ipc.codec import encode_frame
 from p2pnode.network.access.policy import Access
 from p2pnode.node.components import Components
+from p2pnode.node.driver import RefusedLink
 from p2pnode.node.for_loop.alert_reporter import AlertReporter
 from p2pnode.node.for_loop.catch_up import CatchUp
 from p2pnode.node.node import Node, not_running, setup_mismatch
@@ -71,11 +73,12 @@ from p2pnode.protocols.records.statistics_mode import StatisticsStatus
 from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.wire.quoting import quote
 from p2pnode.status.alerts import Alert, AlertCode
-from p2pnode.status.node import NodeState
+from p2pnode.status.node import NodeState, RefusalKind
 from p2pnode.status.progress import SwarmProgress, collect_progress
 from p2pnode.storage.directory import LOG_FILE
 from p2pnode.storage.runs import RunState
 
+BAN_DOUBT_S = 30.0  # For a link to a member that knows of no ban.
 RUN_WAS_ENDED = Notice(
     "warning: the swarm's creator has ended the run, so your further steps don't count",
     ("end the training, so that the swarm closes and loads the final model",),
@@ -103,6 +106,7 @@ class LoopNode(Node):
         self._mean: asyncio.Future[MeanReturned] | None = None
         self._gathered: asyncio.Future[GradientsGathered] | None = None
         self._setup_checked = asyncio.Event()
+        self._linked_at = time.monotonic()  # When it last had a peer.
         self._expects_peers = False  # `join` reports its own waits.
         self._request = RunRequest(
             continue_finished=start.continue_finished,
@@ -236,6 +240,20 @@ class LoopNode(Node):
         if self.state is NodeState.RUNNING:
             self._send_terms(self._terms)  # The active hours may have begun or ended.
             self.reporter.on_status(self.status())
+            self._stop_if_banned()
+
+    def _stop_if_banned(self) -> None:
+        """A script would wait forever, or take its own model for the swarm's."""
+        roster = self._running.access.roster
+        if self._driver.snapshot().active_count or roster.creator == self._running.identity.peer:
+            self._linked_at = time.monotonic()
+            return
+        for peer, refusal in self._driver.refusals.items():
+            if _proves_ban(refusal, by_creator=peer == roster.creator, linked_at=self._linked_at):
+                line = f"this member is banned from the swarm, and {refusal.name} has refused it"
+                self._send(Banned(with_hints(line, *refusal.hints)))
+                self._stop()
+                return
 
     def _progress(self) -> SwarmProgress:
         parts = self._parts
@@ -315,3 +333,17 @@ class LoopNode(Node):
     def _start_learning(self, parts: Components) -> None:
         super()._start_learning(parts)
         self._hold(is_held=True)  # Until the model is up to date.
+
+
+def _proves_ban(refusal: RefusedLink, *, by_creator: bool, linked_at: float) -> bool:
+    """Judge a refusal of a node that has had no peer since `linked_at`."""
+    if refusal.kind is RefusalKind.NOT_ADMITTED:
+        # After a restart, that is all that a banned node learns. The creator knows all members, but
+        # one that stops during the handshake seems to refuse too.
+        return by_creator and refusal.at > linked_at + BAN_DOUBT_S
+    if refusal.kind is not RefusalKind.BANNED:
+        return False
+    if by_creator:
+        return True
+    # Any member can claim a ban, so no other must have worked with this node since.
+    return refusal.at > linked_at - BAN_DOUBT_S and time.monotonic() > linked_at + BAN_DOUBT_S

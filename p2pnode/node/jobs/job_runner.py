@@ -80,6 +80,7 @@ class JobRunner:
         self._adapts_steps = not (config.local_steps or progress.is_private)
         self._ledger_step_s = 0.0  # Duration of one step in the last `TakeSteps` job.
         self._consecutive_divergences = 0
+        self._is_dropping = False
         if ready.spent is not None:
             log.info("private: %s", describe_privacy_spent(ready.spent))
             if not ready.spent.history:
@@ -208,6 +209,10 @@ class JobRunner:
 
     def _count_steps(self, steps: int) -> None:
         self._checkpoints.record_steps(steps)
+        is_dropping = self._ledger_jobs.strides.consecutive_drops > 0
+        if is_dropping != self._is_dropping:  # Or a power cut would undo that.
+            self._is_dropping = is_dropping
+            self._checkpoints.request()
         if not self._ledger_jobs.is_in_round:
             self._progress.version.advance()
             self._progress.metrics.record_ledger_round(self._ledger_jobs.last_round)

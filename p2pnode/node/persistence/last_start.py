@@ -46,7 +46,11 @@ def warn_of_dropped_settings(config: Config) -> None:
     """Log the result of `dropped_settings`, if there is any."""
     if lines := dropped_settings(config):
         log.warning(
-            with_hints("the previous start used %s", "pass it again", "write it into %s"),
+            with_hints(
+                "this start lacks what the previous one used: %s",
+                "repeat those settings",
+                "write them into %s",
+            ),
             ", ".join(lines),
             config.data_dir / CONFIG_FILE,
         )

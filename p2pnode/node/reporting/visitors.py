@@ -32,7 +32,9 @@ def describe_visitor(own: RunNotice, visitor: Visitor) -> str:
     """Describe where a member is, if it is not coming to this member's run."""
     notice = visitor.notice
     verb = "waits for" if notice.stage is RunStage.CHOOSING else "is in"
-    if notice.run in own.finished:
+    if own.run in notice.left and own.run not in notice.ended:
+        return f"{quote(visitor.name)} has left this run, and {verb} another"
+    if notice.run in own.left:
         run = "a run that you have finished"
     elif notice.run in own.rollback.replaces:
         run = "a run that was rolled back"
@@ -55,4 +57,4 @@ def _is_split(own: RunNotice, other: RunNotice) -> bool:
 
 
 def _has_left(notice: RunNotice, run: bytes) -> bool:
-    return run in notice.finished or run in notice.rollback.replaces
+    return run in notice.left or run in notice.rollback.replaces

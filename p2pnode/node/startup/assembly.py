@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from p2pnode.config.config import CUSTOM_LOOP, Config
+from p2pnode.config.config import CUSTOM_LOOP, DEFAULT_TASK, Config
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.ipc.errors import TrainerError
@@ -177,7 +177,18 @@ class NodeBuilder:
             undo_join(disk.store, previous_keyring, access)
             if isinstance(error, TrainerError):
                 raise trainer_start_error(error) from None
+            if isinstance(error, ConfigError) and self._may_lack_task(error):
+                raise ConfigError(
+                    f"{error.headline}; this node has loaded the built-in task '{DEFAULT_TASK}'",
+                    "pass the swarm's task with --task, as in --task my_task.py:make_task",
+                    code=error.code,
+                    subject="task",
+                ) from None
             raise
+
+    def _may_lack_task(self, error: ConfigError) -> bool:
+        """The default task stands in for a missing argument."""
+        return error.code is ErrorCode.MODEL_MISMATCH and self._task == DEFAULT_TASK
 
     async def _build_learner(
         self, disk: DiskWriter, access: Access | OpenAccess, entry: RunEntry

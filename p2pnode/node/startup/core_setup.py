@@ -114,6 +114,7 @@ def plan_learning(
         learning,
         ProgressSettings(
             name=info.name if config.share_status else "",
+            kind=entry.notice.kind,
             plan=config.steps,
             patience_s=config.patience_s,
             min_members=max(entry.request.min_members, config.min_members),

@@ -26,14 +26,16 @@ def explain(refusal: Refuse, run: Run | None, stated: Stated, data_dir: Path) ->
             f"the script resumes at step {stated.resume_step:,}, but neither {data_dir} nor a "
             "member that is online has its run",
             "pass the data_dir, the run and the model of its last start",
-            "on a new machine, pass an invitation from a member that is still in the run",
+            "if this is a new machine, pass an invitation from a member that is still in the run",
             FROM_CHECKPOINT_HINT,
             code=ErrorCode.NO_RUN_TO_RESUME,
             subject="resume_step",
         )
+    if refusal is Refuse.OTHER_KIND:
+        return _explain_other_kind(stated)
     assert run is not None, "only a stored run has a plan"
     change = f"has planned {run.plan:,} steps in the run '{run.label}', but now {stated.plan:,}"
-    if refusal is Refuse.PLAN_CHANGED_AFTER_END:
+    if run.is_finished:
         line = f"this member {change}, and that run is finished"
         hints = _hints_after_end(stated)
     else:
@@ -49,6 +51,23 @@ def has_ended(run: Run) -> ConfigError:
         TRAIN_TASK_ON_HINT,
         code=ErrorCode.RUN_FINISHED,
         subject=str(run.directory),
+    )
+
+
+def _explain_other_kind(stated: Stated) -> ConfigError:
+    if stated.plan:
+        line = "the run is open-ended, so its members have no number of steps"
+        hint = "pass steps=math.inf" if stated.is_script else "leave out --steps"
+    else:
+        line = "the run is planned, so this member needs a number of steps too"
+        hint = "pass it as steps=" if stated.is_script else "pass it with --steps"
+    option = "run=" if stated.is_script else "--run"
+    return ConfigError(
+        line,
+        hint,
+        f"or begin another run, by passing a new name as {option} at all sites",
+        code=ErrorCode.CONFLICTING_SETTINGS,
+        subject="steps",
     )
 
 

@@ -49,10 +49,10 @@ from p2pnode.node.startup.start_rules import (
     Resume,
     Stated,
     Stored,
-    Unreported,
     Wait,
     decide_start,
     find_previous,
+    needs_reports,
     propose,
 )
 from p2pnode.notices import printable
@@ -86,6 +86,7 @@ from p2pnode.storage.gradient_terms import GradientTerms, check_terms
 from p2pnode.storage.metadata import header_with, stored_metadata
 from p2pnode.storage.runs import (
     Run,
+    RunEnd,
     RunState,
     archive_old_runs,
     create_run,
@@ -235,7 +236,7 @@ class RunEntry:
         config = self._config
         name = truncate_text(printable(config.name), RUN_NAME_BYTES_MAX)
         notice = propose(self._stored, self._stated)
-        return replace(notice, member=name if config.share_status else "", kind=_kind_of(config))
+        return replace(notice, member=name if config.share_status else "")
 
     @property
     def _previous(self) -> Run | None:
@@ -262,7 +263,7 @@ class RunEntry:
 
     # Choosing
 
-    def _decide(self, reported: Reported | Unreported) -> Resume | Begin | Join | Follow | Wait:
+    def _decide(self, reported: Reported | None) -> Resume | Begin | Join | Follow | Wait:
         decision = decide_start(self._stored, self._stated, reported)
         if isinstance(decision, Refuse):
             raise refusals.explain(decision, self._stored.run, self._stated, self._config.data_dir)
@@ -285,11 +286,10 @@ class RunEntry:
         access = self._access
         can_ask &= isinstance(access, Access) and not access.is_alone
         knows_members = self._is_loop or self._previous or access.join or self._disk.store.peers()
-        decision = self._decide(
-            Unreported.NOT_ASKED if can_ask and knows_members else Unreported.NOBODY
-        )
-        if not isinstance(decision, Resume | Begin):
+        if can_ask and knows_members and needs_reports(self._stored, self._stated):
             return False
+        decision = self._decide(None)
+        assert isinstance(decision, Resume | Begin), "without reports, there is nobody to wait for"
         await self._lead(decision)
         return True
 
@@ -449,7 +449,6 @@ class RunEntry:
         """Enter a leader's run. Return False if its weights or its metadata did not arrive."""
         leader = join.leader.notice
         known = join.known
-        self._check_kind(leader.run)
         self.has_leader = True
         self._transport = None if known is not None and _has_weights(known) else transport
         if known is not None:
@@ -458,33 +457,10 @@ class RunEntry:
             is_ordered = has_valid_order(join.leader, self._access.roster)
             order = leader.rollback if is_ordered else NO_ROLLBACK
             await self._create(leader.name, leader.run, abandoned=join.abandoned, order=order)
+        self.notice = replace(self.notice, kind=self.notice.kind or leader.kind)
         await self._prepare_loop()
         result = await self._fetch(is_header_only=not self._is_loop)
         return result is not FetchResult.UNAVAILABLE
-
-    def _check_kind(self, run_id: bytes) -> None:
-        """Raise `ConfigError` if only one of this member and a member of the run has a plan."""
-        for visitor in self._driver.snapshot().visitors:
-            kind = visitor.notice.kind
-            is_member = visitor.notice.run == run_id and visitor.notice.stage is RunStage.TRAINING
-            if not is_member or kind in (RunKind.ANY, self.notice.kind):
-                continue
-            if self.notice.kind is RunKind.ANY:
-                self.notice = replace(self.notice, kind=kind)
-                continue
-            if kind is RunKind.PLANNED:
-                problem = "a planned run, so this member needs a number of steps too"
-                remedy = "pass it as steps=" if self._is_loop else "pass it with --steps"
-            else:
-                problem = "an open-ended run, in which members have no number of steps"
-                remedy = "pass steps=math.inf" if self._is_loop else "leave out --steps"
-            raise ConfigError(
-                f"{printable(visitor.name)} is in {problem}",
-                remedy,
-                "name another run",
-                code=ErrorCode.CONFLICTING_SETTINGS,
-                subject="steps",
-            )
 
     async def replace_task_weights(self) -> bool:
         """Download the run's initial weights, unless the task has just written the same.
@@ -560,6 +536,8 @@ class RunEntry:
 
     async def _reopen(self, run: Run) -> None:
         self.is_resumed = True
+        if run.is_over or self.notice.kind is RunKind.UNKNOWN:
+            self.notice = replace(self.notice, kind=run.kind)
         self._announce_start(run.name, run.id, read_rollback(run), run.abandoned)
         plan = self._config.steps
         if run.plan and plan not in (0, run.plan) and not run.is_finished:
@@ -586,7 +564,10 @@ class RunEntry:
         create = partial(create_run, data_dir, name=name, run_id=run_id, swarm_id=self._swarm_id)
         is_successor = self._stated.has_checkpoint and self._previous is None
         run = await self._on_disk(create)
-        self.run = replace(run, abandoned=attempts, is_successor=is_successor)  # See `record`.
+        # `record` saves these.
+        self.run = replace(
+            run, kind=self.notice.kind, abandoned=attempts, is_successor=is_successor
+        )
         if order.run:
             await self._on_disk(partial(save_rollback, self.run, order))
 
@@ -687,17 +668,21 @@ class RunEntry:
                 return
             if state is RunState.ALONE and self.run.state is RunState.SHARED:
                 state = RunState.SHARED
-            run = replace(self.run, state=state, is_finished=False, schema=self._schema)
-            run = replace(run, plan=self._config.steps or run.plan)
+            run = replace(self.run, state=state, kind=self.notice.kind, schema=self._schema)
+            if run.end is RunEnd.LEFT:  # It has returned.
+                run = replace(run, end=RunEnd.NONE)
+            if self._stated.kind is not RunKind.UNKNOWN:
+                run = replace(run, plan=self._stated.plan)
             await self._disk.retry_until_written(partial(self._save, run))
 
     async def record_pace(self, pace: Pace) -> None:
-        """Save what decides whether the run may start over."""
+        """Save what the members have established: the run's kind, its partners and its end."""
+        if pace.kind is not self.notice.kind:  # The first member that trains has come.
+            self._announce(replace(self.notice, kind=pace.kind))
         async with self._record_lock:
             partners = tuple(sorted({*self.run.partners, *pace.partners}))
-            run = replace(
-                self.run, partners=partners, is_frozen=self.run.is_frozen or pace.is_frozen
-            )
+            end = RunEnd.AGREED if pace.is_frozen else self.run.end
+            run = replace(self.run, kind=pace.kind, partners=partners, end=end)
             if run != self.run and not self.is_finished:
                 await self._disk.retry_until_written(partial(self._save, run))
 
@@ -705,9 +690,7 @@ class RunEntry:
         """Record that this member has the final model, after this many steps of its own."""
         async with self._record_lock:
             self.is_finished = True
-            finish = partial(
-                mark_finished, self.run, steps=steps, is_planned=True, final_members=members
-            )
+            finish = partial(mark_finished, self.run, steps=steps, final_members=members)
             await self._disk.retry_until_written(finish)
 
     def _save(self, run: Run) -> None:
@@ -729,12 +712,6 @@ class RunEntry:
         with suppress(OSError):  # The next start tries again.
             for run in await self._disk.run(partial(archive_old_runs, self._config.data_dir)):
                 log.info("dropped the ledger of the run '%s'; its final model stays", run.label)
-
-
-def _kind_of(config: Config) -> RunKind:
-    if config.steps:
-        return RunKind.PLANNED
-    return RunKind.ANY if config.evaluate_only else RunKind.OPEN_ENDED
 
 
 def _has_weights(run: Run) -> bool:

@@ -24,10 +24,11 @@ from p2pnode.protocols.wire.messages import (
     FINISHED_RUNS_MAX,
     NO_ROLLBACK,
     RollbackOrder,
+    RunKind,
     RunNotice,
     RunStage,
 )
-from p2pnode.storage.runs import Run, RunState, finished_ids
+from p2pnode.storage.runs import Run, RunEnd, RunState, left_runs
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,6 +77,11 @@ class Stated:
     may_begin: bool = True
 
     @property
+    def kind(self) -> RunKind:
+        """The kind of run that the member needs."""
+        return RunKind.of(plan=self.plan, trains=self.trains)
+
+    @property
     def has_checkpoint(self) -> bool:
         """True if the script resumes from a checkpoint of its own."""
         return self.resume_step not in (0, "run")
@@ -106,13 +112,6 @@ class Reported:
     visitors: Sequence[Visitor] = ()
     has_heard_all: bool = True
     expects_more: bool = False
-
-
-class Unreported(Enum):
-    """Why there are no reports."""
-
-    NOT_ASKED = auto()
-    NOBODY = auto()  # There is no other member, or a daemon has waited for long enough.
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,17 +161,25 @@ class Refuse(Enum):
 
     NO_RUN_TO_RESUME = auto()
     NO_RUN_TO_SERVE = auto()
-    PLAN_CHANGED = auto()  # A checkpoint's step number is then ambiguous.
-    PLAN_CHANGED_AFTER_END = auto()
+    OTHER_KIND = auto()
+    PLAN_CHANGED = auto()  # The run is finished, or a checkpoint's step number is ambiguous.
 
 
 # With `Follow`, the member waits until that leader is in its run.
 Decision = Resume | Recall | Begin | Join | Follow | Wait | Refuse
 
 
-def decide_start(stored: Stored, stated: Stated, reported: Reported | Unreported) -> Decision:
-    """Return what a starting member does next. After a wait, call this again."""
+def decide_start(stored: Stored, stated: Stated, reported: Reported | None) -> Decision:
+    """Return what a starting member does next. After a wait, call this again.
+
+    Without `reported`, there is no other member, or nobody is asked; see `needs_reports`.
+    """
     return _Start(stored, stated).decide(reported)
+
+
+def needs_reports(stored: Stored, stated: Stated) -> bool:
+    """Return True if the other members' notices can change the decision."""
+    return _Start(stored, stated).needs_reports
 
 
 def find_previous(stored: Stored, stated: Stated) -> Run | None:
@@ -209,11 +216,11 @@ class _Start:
         if not run.is_finished or self._is_rolled_back(run):
             return False
         if stated.serve or not stated.is_script:
-            return run.is_planned
+            return run.is_over
         return not stated.continue_finished and (run.keeps_name or stated.has_checkpoint)
 
     def _serves(self, run: Run) -> bool:
-        has_ledger = run.is_final and not run.is_archived and self._stored.has_weights
+        has_ledger = run.end is RunEnd.FINAL and not run.is_archived and self._stored.has_weights
         return has_ledger and self._stays_finished(run)
 
     def _can_enter(self, run: Run) -> bool:
@@ -222,21 +229,24 @@ class _Start:
     def _make_notice(self) -> RunNotice:
         stated = self._stated
         run = self.previous
-        finished = finished_ids(self._stored.runs, continued=run)
-        if run is not None and self._serves(run):
-            finished = tuple(each for each in finished if each != run.id)
+        left = left_runs(self._stored.runs, continued=run)
+        if run is not None and self._serves(run):  # The others can join it for its final model.
+            left = [each for each in left if each.id != run.id]
+        left = left[-FINISHED_RUNS_MAX:]
         notice = RunNotice(
             stage=RunStage.CHOOSING,
             name=stated.name if run is None else run.name,
             takes_any=stated.takes_any,
-            finished=finished[-FINISHED_RUNS_MAX:],
+            left=tuple(each.id for each in left),
+            ended=tuple(each.id for each in left if each.end is RunEnd.FINAL),
+            kind=stated.kind,
             starts_over=stated.starts_over,
             trains=stated.trains,
         )
         if run is None or not self._can_enter(run) or self._is_rolled_back(run):
             return notice
         # The run of a rollback has initial weights that no script holds.
-        is_kept = run.is_finished or run.is_frozen or bool(self._stored.rollback.run)
+        is_kept = run.end is not RunEnd.NONE or bool(self._stored.rollback.run)
         return replace(
             notice,
             run=run.id,
@@ -252,13 +262,11 @@ class _Start:
         """The run that this member would give up, if all others did."""
         return self.previous if self.notice.starts_over and self.notice.run else None
 
-    def decide(self, reported: Reported | Unreported) -> Decision:
+    def decide(self, reported: Reported | None) -> Decision:
         if (decision := self._decide_offline()) is not None:
             return decision
-        if isinstance(reported, Reported):
+        if reported is not None:
             return self._decide_with(reported)
-        if reported is Unreported.NOT_ASKED and self._must_ask:
-            return Wait.REPORTS
         return Begin(abandoned=self._attempt) if self._attempt else self._lead(self.previous)
 
     def _decide_offline(self) -> Recall | Refuse | None:
@@ -276,11 +284,13 @@ class _Start:
         if stated.serve and not (stays_finished and stated.is_script):
             return Refuse.NO_RUN_TO_SERVE
         if stays_finished or (run.is_closed and not stated.is_script):
-            return self._check_plan(run) or Recall(run)
+            return self._check_steps(run) or Recall(run)
         return None
 
     @property
-    def _must_ask(self) -> bool:
+    def needs_reports(self) -> bool:
+        if self._decide_offline() is not None:
+            return False
         run = self.previous
         if run is None or run.is_closed or not self._stored.has_weights or self._attempt:
             return True
@@ -288,18 +298,21 @@ class _Start:
         has_guessed = run.state is RunState.ALONE and self._stored.is_guest
         return has_guessed or self._is_rolled_back(run) or not self._stated.continue_finished
 
-    def _check_plan(self, run: Run) -> Refuse | None:
+    def _check_steps(self, run: Run) -> Refuse | None:
+        """Refuse a number of steps that does not fit the stored run."""
         stated = self._stated
+        # Nobody else relies on the kind of a run that this member has had to itself.
+        if stated.kind.excludes(run.kind) and run.state is RunState.SHARED and not run.is_over:
+            return Refuse.OTHER_KIND
         if not (run.plan and stated.plan) or stated.plan in (run.plan, *run.earlier_plans):
             return None
-        if run.is_finished:
-            return Refuse.PLAN_CHANGED_AFTER_END
-        return Refuse.PLAN_CHANGED if stated.has_checkpoint or not stated.is_script else None
+        is_ambiguous = stated.has_checkpoint or not stated.is_script
+        return Refuse.PLAN_CHANGED if run.is_finished or is_ambiguous else None
 
     def _lead(self, run: Run | None) -> Resume | Begin | Refuse:
         stated = self._stated
         if run is not None and self._can_enter(run):
-            return self._check_plan(run) or Resume(run, is_finished=self._serves(run))
+            return self._check_steps(run) or Resume(run, is_finished=self._serves(run))
         if stated.has_checkpoint and not (run is not None and stated.continue_finished):
             return Refuse.NO_RUN_TO_RESUME
         is_fresh = self.notice.starts_over and not stated.continue_finished
@@ -320,7 +333,7 @@ class _Start:
             return self._follow_ahead(run, ahead, reported)
         if self._attempt and (decision := self._start_over(self._attempt, visitors, reported)):
             return decision
-        return self._choose(self.notice, self._without_finishers(visitors), reported)
+        return self._choose(self.notice, self._without_leavers(visitors, reported), reported)
 
     def _possible_partners(self, reported: Reported) -> list[Visitor]:
         """Return the members that are online, unless they are in a run that was rolled back."""
@@ -338,21 +351,23 @@ class _Start:
                 partners.append(replace(visitor, notice=other))
         return partners
 
-    def _without_finishers(self, visitors: Sequence[Visitor]) -> list[Visitor]:
-        """Leave out those that have finished this member's run, unless it should move on too."""
+    def _without_leavers(self, visitors: Sequence[Visitor], reported: Reported) -> list[Visitor]:
+        """Leave out those that have left this member's run, unless it must follow them."""
         own = self.notice
-        partners = self.previous.partners if self.previous else ()
-        must_return = own.is_shared and bool(own.name or self._stated.has_checkpoint)
-        must_return |= any(
-            each.peer in partners and each.notice.run == own.run for each in visitors
-        )
-
-        def is_followed(finisher: Visitor) -> bool:
-            return not must_return and (not partners or finisher.peer in partners)
-
-        return [
-            each for each in visitors if own.run not in each.notice.finished or is_followed(each)
+        if self.previous is None or not own.is_shared:
+            return list(visitors)  # It has nobody to return to.
+        staying = [each for each in visitors if own.run not in each.notice.left]
+        if own.name or self._stated.has_checkpoint:
+            return staying  # Its user has identified the run.
+        partners = self.previous.partners
+        if any(each.peer in partners and each.notice.run == own.run for each in visitors):
+            return staying  # A partner is still in the run.
+        # One that has merely left must not cost the others their run, and nor must a stranger.
+        witnesses = {*partners, reported.roster.creator}
+        ended = [
+            each for each in visitors if each.peer in witnesses and own.run in each.notice.ended
         ]
+        return staying + ended
 
     def _start_over(
         self, run: Run, visitors: Sequence[Visitor], reported: Reported
@@ -369,7 +384,7 @@ class _Start:
         involved = {
             each.peer for each in here if each.peer in partners or each.notice.run == run.id
         }
-        involved |= partners & {each.peer for each in visitors if run.id in each.notice.finished}
+        involved |= partners & {each.peer for each in visitors if run.id in each.notice.left}
         if not involved <= willing:
             # The others may be about to give up that trial too.
             return Wait.RETURN if self._stated.is_next_trial and reported.expects_more else None
@@ -402,7 +417,7 @@ class _Start:
         choice = choose_run(me, visitors, list(reported.roster.members))
         if isinstance(choice, Follow):
             is_ready = choice.leader.notice.stage is RunStage.TRAINING
-            return self._join(choice.leader, abandoned) if is_ready else choice
+            return self._join(choice.leader, abandoned, reported) if is_ready else choice
         if (wait := self._wait_of_leader(choice, reported)) is not None:
             return wait
         if abandoned is not None:
@@ -421,18 +436,26 @@ class _Start:
             return Wait.PARTNER
         return None if reported.has_heard_all else Wait.REPORTS
 
-    def _join(self, leader: Visitor, abandoned: Run | None) -> Join | Refuse:
+    def _join(self, leader: Visitor, abandoned: Run | None, reported: Reported) -> Join | Refuse:
         stated = self._stated
+        notices = (each.notice for each in reported.visitors)
+        kinds = {each.kind for each in notices if _is_training_in(each, leader.notice.run)}
+        if any(map(stated.kind.excludes, kinds)):
+            return Refuse.OTHER_KIND
         key = (leader.notice.run, leader.schema)
         same = [run for run in self._stored.runs if (run.id, run.schema) == key]
         if same and not same[-1].is_closed:
-            return self._check_plan(same[-1]) or Join(leader, known=same[-1])
+            return self._check_steps(same[-1]) or Join(leader, known=same[-1])
         if stated.has_checkpoint and self.previous is not None and not stated.continue_finished:
             return Refuse.NO_RUN_TO_RESUME  # The checkpoint is from another run.
         return Join(leader, abandoned=abandoned)
 
 
+def _is_training_in(notice: RunNotice, run: bytes) -> bool:
+    return notice.run == run and notice.stage is RunStage.TRAINING
+
+
 def _gives_up(notice: RunNotice, run: Run) -> bool:
     """A named run stays finished, even if only one member has finished it."""
-    stays_finished = bool(run.name) and run.id in notice.finished
+    stays_finished = bool(run.name) and run.id in notice.left
     return notice.stage is RunStage.CHOOSING and notice.starts_over and not stays_finished

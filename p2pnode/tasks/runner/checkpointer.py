@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pnode.learning.files.checkpoint_file import MERGED_PREFIX, CheckpointFile
-from p2pnode.learning.files.model_files import partial_metadata
+from p2pnode.learning.files.model_files import ModelLayout
 from p2pnode.learning.files.packing import Tensors
 from p2pnode.learning.learner import Learner
 from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, Budget
@@ -98,7 +98,8 @@ class Checkpointer:
 
     def _describe_model(self, tensors: Tensors) -> dict[str, str]:
         model = self.local.model
-        metadata = partial_metadata(model, {name.removeprefix("model.") for name in tensors})
+        saved = {name.removeprefix("model.") for name in tensors}
+        metadata = ModelLayout.of(model).describe_file(saved)
         if complex_names := [name for name, value in named_tensors(model) if value.is_complex()]:
             metadata[COMPLEX] = " ".join(complex_names)
         return metadata

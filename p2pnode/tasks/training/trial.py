@@ -114,7 +114,6 @@ def _try_step(name: str, local: LocalSteps) -> tuple[float, float]:
 def _untrainable(name: str, reason: str) -> ConfigError:
     return ConfigError(
         f"task '{name}' can't be trained: {reason}",
-        "fix the task",
         code=ErrorCode.TRIAL_FAILED,
         subject="task",
     )
@@ -151,7 +150,7 @@ def try_metric(
             subject="metric",
         ) from None
     except Exception as error:
-        remedy = "fix the task"
+        remedy = "let the metric take a batch's outputs and targets"
         if "does not require grad" in str(error):
             remedy = "use torch.enable_grad(), because evaluation runs under torch.no_grad()"
         raise ConfigError(

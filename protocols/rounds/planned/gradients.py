@@ -11,8 +11,9 @@ A member does not wait for those that
 * have stopped sharing, because their setup was refused or their data cap is nearly used up;
 * wait in a collective call, while any such call waits for this member.
 
-A member that is further behind, as after a restart, takes its steps without any gradient until it
-is level. Members need not agree on a step's gradients, because the ledger averages their models.
+A member that is further behind than that at most of the others, as after a restart, takes its steps
+without any gradient until it is level. Of a minority that is ahead, only the gradients are left
+out. Members need not agree on a step's gradients, because the ledger averages their models.
 Gradients are never stored or passed on.
 """
 
@@ -34,6 +35,7 @@ from p2pnode.protocols.api.gradients import (
     GradientStatus,
     StepKind,
 )
+from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.rounds.planned.attendance import Member
@@ -47,6 +49,9 @@ from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Buffer
 from p2pnode.protocols.wire.messages import Message, message
 
 STEPS_KEPT = 2
+# A member sends one short part per gradient, and repeats those that it has kept over a new link.
+SHORT_PARTS_MAX = 2 * STEPS_KEPT
+LEAD_CLAIMED_MAX = 0.02  # Of a plan. A member that is further has stated that in its record.
 _HEADER = struct.Struct(">QQII")  # The fields of `GradientPart` before its data.
 _UINT32_MAX = (1 << 32) - 1
 
@@ -85,16 +90,20 @@ class _Channel:
         sent: The latest steps whose gradients it was sent, as an ordered set.
         received: Its latest gradients, by step, in the order of their arrival.
         arriving: The step to which `buffer` belongs.
+        short_parts: How many it may send before this member's next step.
     """
 
     sent: dict[int, None] = field(default_factory=dict)
     received: dict[int, Gradient] = field(default_factory=dict)
     arriving: int = 0
     buffer: bytearray = field(default_factory=bytearray)
+    short_parts: int = SHORT_PARTS_MAX
 
-    def has_passed(self, step: int) -> bool:
+    def has_passed(self, step: int, record: ProgressRecord) -> bool:
         """Return True if the member has gone on, and this step's gradient will not come."""
-        return step not in self.received and next(reversed(self.received), step) > step
+        latest = next(reversed(self.received), step)
+        is_plausible = latest <= record.step_at(record.position + LEAD_CLAIMED_MAX) + STEPS_KEPT
+        return step not in self.received and latest > step and is_plausible
 
 
 class GradientExchange:
@@ -120,14 +129,24 @@ class GradientExchange:
         """Begin a step. Exactly one `GradientsGathered` follows, unless it is canceled."""
         assert self._size, "only a member that has asked for it shares gradients"
         self._computed = replace(event, data=self._validated(event.data))
+        for channel in self._channels.values():
+            channel.short_parts = min(SHORT_PARTS_MAX, channel.short_parts + 1)
 
     def cancel(self) -> None:
         """Record that the loop no longer waits."""
         self._computed = None
 
-    def on_part(self, peer: PeerId, part: GradientPart) -> bool:
-        """Store a part of a member's gradient. Return True if that has completed it."""
-        channel = self._channels.setdefault(peer, _Channel())
+    def on_part(self, link: Link, part: GradientPart, now: float) -> bool:
+        """Store a part of a member's gradient. Return True if that has completed it.
+
+        Raises:
+            RemoteError: The member floods this one with parts that cost it next to no bandwidth.
+        """
+        channel = self._channels.setdefault(link.peer, _Channel())
+        if len(part.data) < CHUNK_BYTES:
+            if not channel.short_parts:
+                link.charge(now, self._context.limits)
+            channel.short_parts = max(0, channel.short_parts - 1)
         if part.offset and part.step in channel.received:  # The rest of a malformed gradient.
             return False
         if not part.offset or part.step != channel.arriving:
@@ -216,6 +235,7 @@ class GradientExchange:
             member
             for member in _sharing(expected)
             if will_send(member.record) and step not in self._channel_of(member).received
+            if not self._channel_of(member).has_passed(step, member.record)
         ]
 
     def is_arriving(self, member: Member) -> bool:
@@ -226,7 +246,9 @@ class GradientExchange:
         return self._channels.get(member.record.author) or _Channel()
 
     def _has_missed(self, step: int, expected: Sequence[Member]) -> bool:
-        return any(self._channel_of(member).has_passed(step) for member in _sharing(expected))
+        others = _sharing(expected)
+        ahead = sum(self._channel_of(each).has_passed(step, each.record) for each in others)
+        return 2 * ahead > len(others)
 
     def _own_gradient(self, computed: GradientComputed) -> Gradient:
         compute_ms = min(computed.compute_ms, _UINT32_MAX)

@@ -4,6 +4,9 @@ The ledger's mode and this one meet in the core's `ModelState`. That mode writes
 is, and this one writes the `Pace`. In an open-ended run, a record is published only when a member's
 activity changes or its steps have grown by half, until the swarm's creator ends the run. All then
 finish as in a planned run. Without a ledger, they agree only that the run is over.
+
+A run has one kind, and the record of a member that needs the other kind never counts. A member that
+only evaluates takes the kind from the first that trains, unless that could be any stranger.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import ClassVar
 
-from p2pnode.protocols.api.effects import PaceChanged
+from p2pnode.protocols.api.effects import PaceChanged, ReportKind
 from p2pnode.protocols.api.events import (
     Activity,
     ActivityChanged,
@@ -67,6 +70,7 @@ from p2pnode.protocols.wire.messages import (
     Ping,
     Pong,
     RecordKind,
+    RunKind,
     truncate_text,
 )
 
@@ -109,6 +113,7 @@ class ProgressSettings:
 
     Attributes:
         name: An overlong name is truncated.
+        kind: The run's kind. By default, it follows from `plan` and `trains`.
         plan: Its number of steps in the whole run, or 0 if it has no plan.
         patience_s: See `attendance`, also for `min_members`.
         trains: False if it publishes no updates.
@@ -122,6 +127,7 @@ class ProgressSettings:
     mode: ClassVar[str] = "progress"
 
     name: str = ""
+    kind: RunKind = RunKind.UNKNOWN
     plan: int = 0
     patience_s: float = PATIENCE_S
     min_members: int = 1
@@ -147,7 +153,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
     """Keeps the members of a planned run together."""
 
     messages: frozenset[type] = RecordStore.messages | {Pong, GradientPart}
-    self_limited: frozenset[type] = frozenset({GradientPart})  # Each member has a fixed buffer.
+    self_limited: frozenset[type] = frozenset({GradientPart})  # See `GradientExchange.on_part`.
     events: frozenset[type] = frozenset(
         {
             ActivityChanged,
@@ -183,6 +189,10 @@ class ProgressMode(RecordStore[ProgressRecord]):
             is_successor=settings.is_successor,
             start=context.start % START_MAX,
         )
+        self._kind = settings.kind or self._own.kind
+        if context.members.is_open:
+            self._kind = self._kind or RunKind.OPEN_ENDED
+        self._misfits: set[PeerId] = set()  # The members of the other kind that were reported.
         min_members = settings.min_members if settings.plan else 1
         self._attendance = Attendance(min_members, settings.patience_s)
         self._ending_since = math.inf  # When the creator's end of an open-ended run has arrived.
@@ -204,6 +214,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
         if self._own.plan or self._is_ending:  # The ledger's mode runs first.
             self._model.pace = Pace(
+                kind=self._kind,
                 plan=self._own.plan,
                 longest_plan=self._own.plan,
                 members=self._attendance.quorum,
@@ -367,7 +378,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         match message:
             case GradientPart() if self._settings.gradient_bytes:
-                self._is_outdated |= self._gradients.on_part(link.peer, message)
+                self._is_outdated |= self._gradients.on_part(link, message, turn.now)
             case GradientPart():
                 link.charge(turn.now, self._context.limits)
             case Pong(token):
@@ -399,6 +410,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
                 self._continue_from(record)
             self._publish_own(turn, gap=int(self._context.randomness.random() * RESTART_GAP_MAX))
         else:
+            self._compare_kinds(record, turn)
             self._observe(record, turn.now)
             self._set_satisfied(record.author, ACTIVITIES[record.activity] is not Activity.TRAINING)
         self._is_outdated = True
@@ -407,18 +419,34 @@ class ProgressMode(RecordStore[ProgressRecord]):
         if is_satisfied != (peer in self._model.satisfied):
             self._model.satisfied ^= {peer}
 
+    def _compare_kinds(self, record: ProgressRecord, turn: Turn) -> None:
+        """A start refuses the other kind, but daemons that begin apart may meet in one run."""
+        if self._kind is RunKind.UNKNOWN and record.kind is not RunKind.UNKNOWN:
+            self._kind = record.kind
+            self._observe_all(turn.now)
+        elif record.kind.excludes(self._kind) and record.author not in self._misfits:
+            self._misfits.add(record.author)
+            text = "has a plan in an open-ended run" if record.plan else "lacks a plan in this run"
+            turn.report(ReportKind.OTHER_KIND, record.author, text)
+
     def _observe(self, record: ProgressRecord, now: float) -> None:
-        is_open_ended = any(each.trains and not each.plan for each in (record, self._own))
-        if self._is_ending or not is_open_ended:
-            made_at = self.table[record.author][record.slot].since
-            if is_open_ended and not record.is_finished:  # Its author has had no heartbeat yet.
-                made_at = now
-            record = self._collective.without_answered_call(record)
-            self._attendance.observe(record, now, made_at=made_at)
+        is_planned = self._kind is RunKind.PLANNED
+        if record.kind.excludes(self._kind) or not (is_planned or self._is_ending):
+            return
+        made_at = self.table[record.author][record.slot].since
+        if not (is_planned or record.is_finished):  # Its author has had no heartbeat yet.
+            made_at = now
+        record = self._collective.without_answered_call(record)
+        self._attendance.observe(record, now, made_at=made_at)
+
+    def _observe_all(self, now: float) -> None:
+        for record in self._received_records:
+            self._observe(record, now)
 
     def forget(self, author: PeerId) -> None:
         super().forget(author)
         self._attendance.forget(author)
+        self._misfits.discard(author)
         self._set_satisfied(author, False)
         self._is_outdated = True
 
@@ -550,13 +578,13 @@ class ProgressMode(RecordStore[ProgressRecord]):
     def _follow_creator(self, now: float) -> None:
         """Begin to track the members of an open-ended run, once the creator has ended it."""
         creator = self._context.members.creator
-        if creator is None or self._own.plan:
+        if creator is None or self._kind is RunKind.PLANNED:
             return
         records = [self._own] if creator == self._me else self.records_of(creator)
         if not self._is_ending and any(record.ends_run for record in records):
             self._ending_since = now
-            for record in self._received_records:
-                self._observe(record, now)
+            self._kind = RunKind.OPEN_ENDED
+            self._observe_all(now)
 
     def _with_end_reason(self, own: ProgressRecord) -> ProgressRecord:
         """The node stops training without its script, so that it gets the final model in time."""
@@ -685,6 +713,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         own = self._own
         pacing = self._pacing
         pace = Pace(
+            kind=self._kind,
             phase=self._phase,
             end_reason=own.end_reason,
             plan=own.plan,

@@ -17,6 +17,7 @@ from p2pnode.protocols.records.store import NAME_BYTES_MAX, TAG_BYTES, VERSION_M
 from p2pnode.protocols.wire.fields import Cap, exactly
 from p2pnode.protocols.wire.identity import START_BYTES, PeerId
 from p2pnode.protocols.wire.limits import NEIGHBORS_MAX, STEPS_MAX
+from p2pnode.protocols.wire.messages import RunKind
 
 LEDGER_BYTES_MAX = 32
 # A record has room for one call, one result that lists a full roster, and the releases.
@@ -174,6 +175,11 @@ class ProgressRecord:
     def slot(self) -> bytes:
         """See `Record`. A member has one progress."""
         return b""
+
+    @property
+    def kind(self) -> RunKind:
+        """The kind of run that the member needs."""
+        return RunKind.of(plan=self.plan, trains=self.trains)
 
     @property
     def position(self) -> float:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 RUN_S = 90  # The slowest member's own time in a planned run, and the length of any other run.
 PATIENCE_S = 20.0
 WORKLOAD_SEEDS = 3  # Few, so that many plans share a run without faults.
 FAULT_START_S = (10, 40)
+SETTLED_S = 10  # Until then, a slow member may still be in the rounds that set its peak.
 FAULT_S = (3, 40)  # Some are shorter than the patience, and some are longer.
 
 
@@ -41,6 +42,7 @@ class Kind(StrEnum):
     SECOND_RUN = "starts a second run"
     # It starts once the others are idle, and has a steady stream of a few classes.
     STREAM = "streams"
+    BROKEN_SENSOR = "gets bad data for good, and reboots,"  # At the fault's end.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,11 +53,12 @@ class Workload:
     data: Data
     run: Run
     seed: int
+    uses_sgd: bool = False  # Adam's strides hardly depend on the data.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
-    """One fault. `end` has no meaning if it is final."""
+    """One fault. `end` has no meaning after a loss or a ban."""
 
     kind: Kind
     member: int
@@ -65,10 +68,10 @@ class Fault:
     @property
     def is_final(self) -> bool:
         """True if the member's data is gone for good."""
-        return self.kind in (Kind.LOSS, Kind.BAN)
+        return self.kind in (Kind.LOSS, Kind.BAN, Kind.BROKEN_SENSOR)
 
     def __str__(self) -> str:
-        end = "" if self.is_final or self.kind is Kind.STREAM else f" to {self.end}"
+        end = "" if self.kind in (Kind.LOSS, Kind.BAN, Kind.STREAM) else f" to {self.end}"
         return f"{self.member} {self.kind} at {self.start}{end} s"
 
 
@@ -95,6 +98,12 @@ def draw(seed: int) -> Plan:
         seed=rng.randrange(WORKLOAD_SEEDS),
     )
     last = workload.size - 1
+    # A generator of its own keeps the other plans of the seeds in `test_campaign.py`.
+    if workload.run is not Run.PLANNED and random.Random(f"sensor {seed}").random() < 1 / 3:
+        fault = _draw_fault(rng, Kind.BROKEN_SENSOR, last)
+        fault = replace(fault, start=fault.start + SETTLED_S, end=fault.end + SETTLED_S)
+        devices = replace(workload, run=Run.OPEN_ENDED, uses_sgd=True)
+        return Plan(workload=devices, faults=(fault,))
     if workload.run is Run.DEVICES:
         stream = Fault(kind=Kind.STREAM, member=workload.size, start=RUN_S, end=RUN_S)
         return Plan(workload=workload, faults=(stream,))

@@ -21,6 +21,7 @@ from tests.support.members import CPU, Member
 from tests.support.swarm import Swarm
 
 SAVE_S = 10
+BROKEN_GAIN = -30.0
 DEVICE_SPEEDUP = 8  # So that a few bursts fit into a run.
 
 
@@ -41,6 +42,8 @@ class _SiteMember(Member):
         number = self.number
         model, settings = self.make_model()
         model.local.steps = swarm.earlier_steps[number]
+        if number in swarm.broken:
+            self.task.train_data[0].mul_(BROKEN_GAIN)
         train = model.train
 
         def unless_stalled(job: TakeSteps) -> StepsTaken:
@@ -60,6 +63,7 @@ class MemberSwarm(Swarm):
         min_members: The quorum.
         stalled: The members whose loops take no steps.
         streaming: The devices that always have new samples.
+        broken: The members whose sensor is broken.
     """
 
     def __init__(self, workload: Workload) -> None:
@@ -68,6 +72,7 @@ class MemberSwarm(Swarm):
         self.min_members = workload.size
         self.stalled: set[int] = set()
         self.streaming: set[int] = set()
+        self.broken: set[int] = set()
         self.run_kind = workload.run
         self.sites = sites_of(workload)
         self.earlier_steps = [0] * len(self.members)
@@ -86,6 +91,10 @@ class MemberSwarm(Swarm):
         for number in numbers:
             self.earlier_steps[number] = self[number].model.local.steps
         self.stop(*numbers)
+
+    def break_sensor(self, number: int) -> None:
+        self.broken.add(number)
+        self[number].task.train_data[0].mul_(BROKEN_GAIN)
 
     def forget_run(self, number: int) -> None:
         """Make a stopped member start as in a run that is new to it."""

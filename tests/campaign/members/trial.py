@@ -48,6 +48,8 @@ class Check(StrEnum):
     RESUMED = "resumed"
     RESTS = "rests"
     STALL = "stall"
+    KIND = "kind"
+    BAD_DATA = "bad data"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,6 +79,9 @@ class Trial:
         if worst < expected - ACCURACY_LOSS_MAX:
             self._failures[Check.QUALITY] = f"accuracy {worst:.1%} instead of {expected:.1%}"
         self._check_accusations()
+        for number in self.swarm.broken:
+            if not self.swarm[number].model.learner.rounds.limit.strides.consecutive_drops:
+                self._failures[Check.BAD_DATA] = f"{number} publishes from a broken sensor"
         return Outcome(failures=self._failures, accuracy_change=worst - expected)
 
     def train(self) -> None:
@@ -138,6 +143,8 @@ class Trial:
             case Kind.STREAM:
                 swarm.streaming.add(fault.member)
                 swarm.start(fault.member)
+            case Kind.BROKEN_SENSOR:
+                swarm.break_sensor(fault.member)
 
     def _end(self, fault: Fault) -> None:
         match fault.kind:
@@ -147,6 +154,9 @@ class Trial:
                 self.swarm.start(fault.member)
             case Kind.SECOND_RUN:
                 self._return_to(newcomer=fault.member)
+            case Kind.BROKEN_SENSOR:
+                self.swarm.crash(fault.member)
+                self.swarm.start(fault.member)
 
     def _ban(self, number: int) -> None:
         """The creator bans a member as soon as it runs. That member goes on training."""

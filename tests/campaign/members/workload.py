@@ -8,6 +8,7 @@ from functools import cache, partial
 
 import torch
 from torch import Tensor, nn
+from torch.optim import SGD, Adam
 
 from p2pnode.tasks.task import Task
 from tests.campaign.members.plan import RUN_S, Data, Workload
@@ -102,7 +103,7 @@ def make_task(workload: Workload, number: int) -> Task:
         train_data=(inputs[VALIDATION_SAMPLES:], labels[VALIDATION_SAMPLES:]),
         test_data=(inputs[:VALIDATION_SAMPLES], labels[:VALIDATION_SAMPLES]),
         loss=nn.CrossEntropyLoss(),
-        optimizer=partial(torch.optim.Adam, lr=0.003),
+        optimizer=partial(SGD, lr=0.05) if workload.uses_sgd else partial(Adam, lr=0.003),
         batch_size=32,
         eval_batch_size=TEST_SAMPLES,
     )

@@ -31,6 +31,8 @@ class Kind(StrEnum):
     CORRECTION = "stops all, who correct a rate that was far too high,"
     OTHER_BATCH = "reboots, and halves its batches,"
     NEW_MACHINE = "loses its node's directory"
+    OTHER_KIND = "reboots, and first returns without a plan,"
+    LEAVES = "leaves an unnamed run and starts again, before all others reboot,"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +87,10 @@ def draw(seed: int) -> Plan:
     resuming = rng.choice(list(Resuming))
     if any(fault.kind is Kind.NEW_MACHINE for fault in faults):
         resuming = Resuming.CHECKPOINT
-    return Plan(workload=workload, resuming=resuming, faults=_made_possible(faults))
+    faults = _made_possible(faults)
+    if faults[0].kind is Kind.LEAVES:  # A checkpoint would identify the run.
+        resuming = Resuming.SKIP
+    return Plan(workload=workload, resuming=resuming, faults=faults)
 
 
 def draw_with_gradients(seed: int) -> Plan:
@@ -101,7 +106,7 @@ def draw_with_gradients(seed: int) -> Plan:
 def _made_possible(faults: tuple[Fault, ...]) -> tuple[Fault, ...]:
     """Keep to what needs no person, such as one who serves the final model or passes on keys."""
     for fault in faults:
-        if fault.kind in (Kind.CORRECTION, Kind.NEW_MACHINE):
+        if fault.kind in (Kind.CORRECTION, Kind.NEW_MACHINE, Kind.OTHER_KIND, Kind.LEAVES):
             position = min(0.9, max(0.3, fault.position))
             return (replace(fault, member=max(1, fault.member), position=position),)
     return faults

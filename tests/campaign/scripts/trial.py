@@ -59,6 +59,10 @@ class Trial:
         self._rate = WRONG_RATE if Kind.CORRECTION in self._kinds else RATE
         self._skips = plan.resuming is Resuming.SKIP
         self._halved: set[int] = set()
+        self._without_plan: set[int] = set()  # At their next start.
+        self._leaves_at = {
+            each.member: each.position for each in plan.faults if each.kind is Kind.LEAVES
+        }
         self._failures: dict[Check, str] = {}
         self._steps = Counter[int]()
         self._replays: dict[int, tuple[float, int]] = {}  # Up to which step, and the own entries.
@@ -69,6 +73,8 @@ class Trial:
         """Train, and apply all checks."""
         self.train()
         expected = reference_of(self.plan.workload, shares_gradients=self.plan.shares_gradients)
+        if self._leaves_at:  # The model forgets that member.
+            return Outcome(failures=self._failures, accuracy_change=0.0)
         if self.accuracy < expected - ACCURACY_LOSS_MAX:
             self._failures[Check.QUALITY] = f"accuracy {self.accuracy:.1%}, not {expected:.1%}"
         return Outcome(failures=self._failures, accuracy_change=self.accuracy - expected)
@@ -104,9 +110,12 @@ class Trial:
 
         batch_size = task.batch_size // (2 if index in self._halved else 1)
         epoch_steps = site.plan // EPOCHS
+        if index in self._without_plan:
+            self._without_plan.remove(index)
+            self._try_without_plan(model, machine)
         with p2pnode.join(
             model,
-            run="study",
+            run=None if self._leaves_at else "study",
             steps=site.plan,
             min_members=self.plan.workload.size,
             patience_s=PATIENCE_S,
@@ -129,6 +138,8 @@ class Trial:
                     self._watch.work(site.step_s)
                     optimizer.step()
                     swarm.step(loss)
+                    if step >= self._leaves_at.get(index, math.inf) * site.plan:
+                        return swarm.close(wait=False)
                 self._check_replay(index, swarm)
                 self._watch.work(self._validation_s.pop(index, 1.0))
                 swarm.mean(_accuracy(model, task.test_data))
@@ -138,6 +149,15 @@ class Trial:
                     )
         save_file(model.state_dict(), machine.directory / MODEL_FILE)
         return swarm.outcome
+
+    def _try_without_plan(self, model: torch.nn.Module, machine: Machine) -> None:
+        try:
+            p2pnode.join(model, run="study", steps=math.inf, **machine.join_arguments)
+        except p2pnode.ConfigError as error:
+            if error.subject != "steps":
+                raise
+        else:
+            self._failures[Check.KIND] = f"{machine.name} has entered the run without a plan"
 
     # Faults
 
@@ -156,7 +176,7 @@ class Trial:
         machine = lab.machines[fault.member]
         step = fault.position * self._sites[fault.member].plan
         await lab.until(lambda: self._steps[fault.member] >= step)
-        if fault.kind is Kind.REQUEUE:
+        if fault.kind in (Kind.REQUEUE, Kind.LEAVES):
             await lab.until(lambda: not machine.latest.is_running)
         with self._watch.fault():
             await self._cause(fault, lab)
@@ -186,6 +206,14 @@ class Trial:
                 machine.uplink.bytes_per_s = usual
             case Kind.REQUEUE:
                 machine.start()
+            case Kind.OTHER_KIND:
+                await _reboot([machine], fault, lambda each: self._without_plan.add(each.index))
+            case Kind.LEAVES:
+                others = [each for each in lab.machines if each is not machine]
+                machine.start()  # It waits for partners in a new run.
+                await _reboot(others, fault)
+                await lab.until(lambda: not any(each.latest.is_running for each in others))
+                machine.kill()
 
     def _correct_rate(self, machine: Machine) -> None:
         self._rate = RATE
@@ -203,7 +231,7 @@ class Trial:
 
     def _watch_replay(self, index: int, swarm: p2pnode.Swarm) -> None:
         published = self._steps[index] - (1 - COUNTED_STEPS_MIN) * self._sites[index].plan
-        if Kind.BLACKOUT in self._kinds:  # Only the finished epochs survive.
+        if self._kinds & {Kind.BLACKOUT, Kind.LEAVES}:  # Only the finished epochs survive.
             published -= self._sites[index].plan / EPOCHS
         may_start_over = self._kinds & {Kind.BLACKOUT, Kind.CORRECTION}
         if self._steps[index] and not (swarm.is_resumed or may_start_over):
@@ -235,7 +263,12 @@ class Trial:
             counted = Counter[str]()  # A machine and its successor have one name.
             for member in start.result.members if start.result else ():
                 counted[member.name] += member.steps / member.plan
-            if min(counted.values(), default=1) < COUNTED_STEPS_MIN:
+            for index in self._leaves_at:
+                counted.pop(f"member{index}", None)
+            if (
+                machine.index not in self._leaves_at
+                and min(counted.values(), default=1) < COUNTED_STEPS_MIN
+            ):
                 self._failures[Check.RESUMED] = f"{machine.name} ends with {start.result}"
         is_healthy = all(fault.kind is Kind.VALIDATION for fault in self.plan.faults)
         for line in machine.latest.printed:

@@ -14,6 +14,7 @@ import pytest
 from torch import nn
 
 import p2pnode
+from p2pnode import RunEnd
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import decode
 from p2pnode.config.swarm_mode import MODELS_MODE
@@ -41,7 +42,9 @@ def node(tmp_path: Path) -> Path:
     directory = tmp_path / "node"
     directory.mkdir()
     for steps, name in enumerate(["", "fold", "fold", "last"], start=1):
-        checkpoints = Checkpoints(add_run(directory, name, is_finished=name != "last"), [])
+        checkpoints = Checkpoints(
+            add_run(directory, name, end=RunEnd.NONE if name == "last" else RunEnd.LEFT), []
+        )
         number, path = checkpoints.next()
         digest, size = write_tensors(path, [Entry("model.w", "U8", (1,), lambda: [b"w"])], {})
         checkpoints.commit(

@@ -89,7 +89,7 @@ def test_first_lines_answer_four_questions_without_internals() -> None:
     )
     lines = shown(learning, verbose=False)
     assert lines[:4] == [
-        "training  running; 1,285 steps in sparse mode, training loss 0.250",
+        "training  running; 1,285 steps of its own in sparse mode, training loss 0.250",
         "model     accuracy 97.5 %",
         "members   connected to bob; updates received from 1 member",
         "problems  none",
@@ -346,13 +346,13 @@ def test_member_table_has_a_row_per_member() -> None:
     assert status_view.member_rows(status) == [
         (
             "alice",
-            "model of 1,200 steps",
+            "1,200 steps of all nodes",
             "0.25",
             "0.0123",
             "accuracy 93.4 %",
             "this node",
         ),
-        ("bob", "model of 900 steps", "-", "-", "-", "1 min 2 s ago"),
+        ("bob", "900 steps of all nodes", "-", "-", "-", "1 min 2 s ago"),
     ]
     bob = Contribution(
         id="12D3KooWother002", name="bob", steps=29, plan=100, is_partial=False, is_missing=False

@@ -9,7 +9,7 @@ import pytest
 
 from p2pnode.cli.recipes.run_flags import RunFlags
 from p2pnode.config.config import Config
-from p2pnode.storage.runs import RunState, create_run, save_run
+from p2pnode.storage.runs import RunEnd, RunState, create_run, save_run
 
 
 @pytest.mark.parametrize(
@@ -24,9 +24,9 @@ from p2pnode.storage.runs import RunState, create_run, save_run
 def test_partners_get_the_flags_that_lead_into_the_same_run(
     tmp_path: Path, name: str, continues: bool, is_resumed: bool, printed: str
 ) -> None:
-    for earlier, is_finished in (("", True), ("fold 1", False)):
+    for earlier, end in (("", RunEnd.LEFT), ("fold 1", RunEnd.NONE)):
         run = create_run(tmp_path, name=earlier, run_id=earlier.encode(), swarm_id=b"")
-        save_run(replace(run, state=RunState.SHARED, is_finished=is_finished))
+        save_run(replace(run, state=RunState.SHARED, end=end))
     flags = RunFlags.read(Config(data_dir=tmp_path, run=name), continues=continues)
     assert (flags.resumed is not None) == is_resumed
     assert flags.partner_command("CODE", "a.csv") == f"p2pnode train CODE {printed}"

@@ -390,3 +390,63 @@ def test_frozen_parameters_that_change_are_named_and_can_be_pooled(
     one_outcome(ann, bob)
     lines = capsys.readouterr().err.splitlines()
     assert sum("warning" in line and "0.moving_variance" in line for line in lines) == 2
+
+
+def counted(site: Site, epoch: Iterable[Any]) -> Iterable[Any]:
+    """Take as many batches as the loader has, as Ignite does."""
+    batches = iter(epoch)
+    return (next(batches) for _ in range(len(loader_of(site))))
+
+
+def twice(batches: Iterable[Any]) -> Iterable[Any]:
+    return (batch for batch in batches for _ in range(2))
+
+
+@pytest.mark.parametrize("is_counted", [True, False], ids=["counted", "exhausted"])
+@pytest.mark.parametrize("steps_per_batch", [1, 2])
+def test_an_epoch_ends_with_its_last_step(
+    ann: Site, bob: Site, is_counted: bool, steps_per_batch: int, capsys: Captured
+) -> None:
+    def script(site: Site) -> list[str]:
+        site.join(EPOCHS * steps_per_batch * len(loader_of(site)), min_members=2)
+        digests = []
+        with site.swarm as swarm:
+            for _ in range(EPOCHS):
+                batches = swarm.epoch(loader_of(site))
+                batches = counted(site, batches) if is_counted else batches
+                train_on(site, twice(batches) if steps_per_batch == 2 else batches)
+                digests.append(digest_of(swarm.model))
+        return digests
+
+    first, second = at_once(partial(script, ann), partial(script, bob))
+    assert first == second
+    assert "local weights" not in capsys.readouterr().err
+
+
+def test_a_loop_may_call_its_optimizer_after_the_swarm(ann: Site, bob: Site) -> None:
+    def script(site: Site) -> str:
+        join_for_epochs(site)
+        model = site.swarm.model
+        optimizer = site.make_optimizer()
+        for inputs, labels in site.swarm.epoch(loader_of(site)):
+            optimizer.zero_grad()
+            cross_entropy(model(inputs), labels).backward()
+            site.swarm.step()
+            optimizer.step()
+        return digest_of(model)
+
+    assert len(set(at_once(partial(script, ann), partial(script, bob)))) == 1
+
+
+def test_the_last_batch_may_have_more_steps_than_any_before(ann: Site, bob: Site) -> None:
+    def script(site: Site) -> None:
+        loader = loader_of(ann)
+        length = len(loader)
+        site.join(EPOCHS * (length + 1), min_members=2)
+        with site.swarm as swarm:
+            for _ in range(EPOCHS):
+                for index, batch in enumerate(swarm.epoch(loader), 1):
+                    train_on(site, [batch] * (2 if index == length else 1))
+
+    at_once(partial(script, ann), partial(script, bob))
+    one_outcome(ann, bob)

@@ -255,3 +255,26 @@ async def test_a_daemon_reports_a_lack_of_progress(
     task = f"{__name__}:make_task(is_odd={is_odd})"
     await run_daemon(config_of(tmp_path / "ann", task=task, steps=50))
     assert (NO_PROGRESS in caplog.text) == is_odd
+
+
+@pytest.mark.parametrize("setting", ["one optimizer", "two optimizers", "another model's loss"])
+def test_warns_of_trained_tensors_outside_the_model(
+    ann: Site, setting: str, capsys: Captured
+) -> None:
+    model = ann.join(math.inf).model
+    head = nn.Linear(2, 2)
+    groups = [list(model.parameters()), list(head.parameters())]
+    if setting == "one optimizer":
+        groups = [groups[0] + groups[1]]
+    optimizers = [torch.optim.SGD(group, 0.1) for group in groups]
+    for _ in range(5):
+        outputs = model(INPUTS)
+        loss = cross_entropy(
+            outputs if setting == "another model's loss" else head(outputs), LABELS
+        )
+        loss.backward()
+        for optimizer in optimizers:
+            optimizer.step()
+        ann.swarm.step(loss)
+    ann.swarm.close()
+    assert capsys.readouterr().err.count("outside the model") == (setting != "another model's loss")

@@ -19,8 +19,9 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from p2pnode import ConfigError, ErrorCode
+from p2pnode import ConfigError, ErrorCode, RunKind
 from p2pnode.learning.sparse.authors import Authors
+from p2pnode.monitoring.client import ask
 from p2pnode.status.holdup import HoldupCause
 from p2pnode.storage.directory import BUDGET_FILE
 from tests.p2pnode.integrations.frameworks import (
@@ -38,6 +39,8 @@ from tests.support.processes import ROOT
 from tests.support.scripts import invitation_of
 from tests.support.sites import (
     ALONE,
+    INPUTS,
+    LABELS,
     LOSS_MAX,
     Captured,
     Site,
@@ -589,3 +592,97 @@ def test_a_guest_gets_the_quick_steps_of_a_starter_that_pauses(ann: Site, bob: S
     ann.train(500, step_s=0)
     bob.join(math.inf)
     assert bob.loss < LOSS_MAX
+
+
+# A run's kind and its end
+
+
+@pytest.mark.parametrize("steps", [PLAN, math.inf], ids=["planned", "open-ended"])
+def test_a_member_that_leaves_early_does_not_cost_the_others_their_run(
+    ann: Site, bob: Site, cat: Site, steps: float
+) -> None:
+    meet(dict.fromkeys((ann, bob, cat), steps), min_members=2)
+    everywhere(lambda site: site.train(STOP), ann, bob, cat)
+    cat.swarm.close(wait=False)
+    everywhere(lambda site: site.train(STOP), ann, bob)
+    everywhere(lambda site: site.swarm.suspend(), ann, bob)
+    interrupted = ann.swarm.run.id
+    options = {"min_members": 2, "resume_step": "run", "timeout_s": None}
+    in_thread(partial(cat.join, steps, **options))
+    time.sleep(5)
+    first = in_thread(partial(ann.join, steps, **options))
+    time.sleep(10)
+    bob.join(steps, **options)
+    first.result(COME_S)
+    assert ann.swarm.run.id == bob.swarm.run.id == interrupted
+    assert min(ann.swarm.steps, bob.swarm.steps) > 1.5 * STOP
+
+
+def test_a_script_with_a_plan_does_not_end_an_open_ended_run(
+    ann: Site, bob: Site, cat: Site
+) -> None:
+    """Ann is the member of examples/loops/always_on.py. The others are never online together."""
+    ann.join(0, continue_finished=True)
+    for _ in range(2):
+        entries = ann.swarm.status().ledger.entries
+        bob.join(math.inf, continue_finished=True)
+        bob.train(PLAN)
+        bob.swarm.close()
+        assert ann.swarm.status().ledger.entries > entries
+        for site in (cat, bob):
+            with raises(ErrorCode.CONFLICTING_SETTINGS, "steps"):
+                site.join(PLAN, continue_finished=True)
+        ann.swarm.suspend()
+        assert ann.join(0, continue_finished=True).run.kind is RunKind.OPEN_ENDED
+
+
+def test_a_restart_does_not_accept_a_broken_sensor(
+    ann: Site, bob: Site, cat: Site, kill: Kill
+) -> None:
+    def highest_loss(steps: int) -> float:
+        losses = []
+        for _ in range(steps // 10):
+            for site in (ann, bob, cat):
+                site.train(10, step_s=0.005)
+            losses.append(ann.loss)
+        return max(losses)
+
+    meet(dict.fromkeys((ann, bob, cat), math.inf), min_members=3)
+    highest_loss(300)
+    cat.batch_loss = lambda: nn.functional.cross_entropy(cat.swarm.model(-30 * INPUTS), LABELS)
+    before = highest_loss(300)
+    drops = cat.swarm.status().strides.consecutive_drops
+    kill(cat)
+    cat.join(math.inf)
+    assert highest_loss(400) < 1.5 * before
+    assert cat.swarm.status().strides.consecutive_drops > drops > 5
+
+
+def test_a_refused_script_is_checked_again_however_late_it_returns(ann: Site, bob: Site) -> None:
+    ann.join(math.inf)
+    ann.train(STOP)
+    bob.rate = 30.0
+    for resume_step in (0, 500):
+        bob.join(math.inf, resume_step=resume_step)
+        with raises(ErrorCode.SETUP_MISMATCH):
+            bob.finish(resume_step + STOP)
+
+
+@pytest.mark.parametrize("steps", [PLAN, math.inf], ids=["planned", "open-ended"])
+def test_a_banned_script_ends_with_an_error(ann: Site, bob: Site, steps: float) -> None:
+    meet(dict.fromkeys((ann, bob), steps))
+    everywhere(lambda site: site.train(STOP), ann, bob)
+    ask(ann.directory, {"do": "ban", "peer": bob.swarm.status().peer_id, "force": True})
+
+    def go_on() -> None:
+        with bob.swarm:
+            bob.train(PLAN - STOP, step_s=2.0)
+
+    def start_again() -> None:
+        bob.join(steps, resume_step="run", timeout_s=None)
+        go_on()
+
+    for script in (go_on, start_again):
+        with raises(ErrorCode.JOIN_REFUSED) as raised:
+            script()
+        assert "banned" in raised.value.headline

@@ -37,6 +37,7 @@ from p2pnode import (
 )
 from p2pnode.config.config import PRESETS
 from p2pnode.monitoring.client import ask_async
+from p2pnode.node.first_model import UNTRAINED
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.status.node import TrainerState
 from p2pnode.storage.history import NEWEST
@@ -425,3 +426,62 @@ def test_background_node_survives_misuse_from_threads(tmp_path: Path) -> None:
                 node.call(lambda _, blocking=blocking: blocking())  # type: ignore[misc]
         assert node.call(lambda inner: asyncio.ensure_future(inner.weights())).version
     assert all(isinstance(caller.exception(), NotRunning) for caller in callers)
+
+
+@pytest.mark.long
+@MODES
+async def test_a_newcomers_first_answer_comes_from_the_swarms_model(
+    tmp_path: Path, mode: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def guest(name: str) -> Node:
+        return Node(Config(data_dir=tmp_path / name, join=(invitation,), **LOOPBACK), sensor_task)
+
+    async with Node(Config(data_dir=tmp_path / "a", mode=mode, **LOOPBACK), sensor_task) as sensor:
+        invitation = sensor.admission.invite()
+        feed(sensor, 200)
+        await until_state(sensor, TrainerState.IDLE)
+        async with guest("b") as newcomer:
+            assert accuracy(await newcomer.weights()) > 0.9
+    assert UNTRAINED not in caplog.messages
+
+
+async def test_warns_once_of_answers_from_untrained_weights(
+    make: Make, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with make("a", sensor_task, mode="sparse", open=False) as creator:
+        await creator.predict(torch.ones(4))
+        invitation = creator.admission.invite()
+    assert UNTRAINED not in caplog.messages
+    async with make("b", sensor_task, mode="auto", open=False, join=(invitation,)) as guest:
+        for _ in range(2):
+            await guest.predict(torch.ones(4))
+    assert caplog.messages.count(UNTRAINED) == 1
+
+
+async def test_a_restart_cannot_change_the_mode_of_a_swarm(make: Make) -> None:
+    async with make("a", sensor_task, mode="sparse", open=False):
+        pass
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "mode"):
+        await make("a", sensor_task, mode="models", open=False).start()
+
+
+def test_a_forked_process_gets_errors_and_leaves_the_node_running(tmp_path: Path) -> None:
+    script = f"""
+import os, sys
+from p2pnode import BackgroundNode, Config, ConfigError
+with BackgroundNode(Config(data_dir="a", **{LOOPBACK!r}), "{sensors.__file__}:sensor_task") as node:
+    if not (child := os.fork()):
+        errors = 0
+        x = [0] * 4
+        for call in (lambda: node.add_sample(x, 0), lambda: node.predict(x), node.status):
+            try:
+                call()
+            except ConfigError:
+                errors += 1
+        node.stop()
+        os._exit(errors)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 3
+    node.predict([0] * 4)
+"""
+    command = [sys.executable, "-c", script]
+    subprocess.run(command, cwd=tmp_path, env=environment(), check=True, timeout=COME_S)

@@ -22,12 +22,13 @@ from p2pnode.storage.runs import (
     INTERRUPTED_RUNS_MAX,
     RUN_FILE,
     Run,
+    RunEnd,
     RunState,
     archive_old_runs,
     create_run,
     data_directory_of,
     find_run,
-    finished_ids,
+    left_runs,
     read_runs,
     save_run,
 )
@@ -59,7 +60,7 @@ def begin(data_dir: Path, name: str, **fields: Any) -> Run:
 
 def finished_run(data_dir: Path) -> Run:
     """Return a run that has initial weights, a ledger, a blob and two checkpoints."""
-    run = begin(data_dir, "old", is_finished=True)
+    run = begin(data_dir, "old", end=RunEnd.LEFT)
     (run.directory / INITIAL_WEIGHTS_FILE).write_bytes(header_with(METADATA))
     (run.directory / BLOBS).mkdir()
     (run.directory / BLOBS / "model").touch()
@@ -120,10 +121,10 @@ def test_finds_the_run_of_a_name_or_label_that_was_entered_last(data_dir: Path) 
 
 
 def test_a_run_that_is_continued_does_not_count_as_finished(data_dir: Path) -> None:
-    first, second, third = (begin(data_dir, name, is_finished=True) for name in "abc")
+    first, second, third = (begin(data_dir, name, end=RunEnd.LEFT) for name in "abc")
     begin(data_dir, "c", id=third.id)
-    assert finished_ids(read_runs(data_dir), continued=None) == (first.id, second.id)
-    assert finished_ids(read_runs(data_dir), continued=first) == (second.id,)
+    assert left_runs(read_runs(data_dir), continued=None) == [first, second]
+    assert left_runs(read_runs(data_dir), continued=first) == [second]
 
 
 def test_runs_move_with_their_data_directory(data_dir: Path) -> None:

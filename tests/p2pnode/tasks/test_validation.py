@@ -107,7 +107,7 @@ def optimizers_and_schedulers(parameters: Any) -> Any:
         ("test_data", [1, 2], "sample 0.*int"),
         ("test_data", iter([1]), "list_iterator"),
         ("model", 3, "int"),
-        ("model", nn.ReLU(), "no parameters"),
+        ("model", nn.ReLU(), "no trainable parameters"),
         ("model", WithMask(), "'mask'.*share="),
         ("model", WithPhases(), "'phases'.*float8_e4m3fn.*persistent=False"),
         ("model", nn.Linear, r"Linear\(…\)"),
@@ -173,3 +173,38 @@ def test_rejects_a_loss_that_broadcasts_targets() -> None:
     assert "targets.unsqueeze(-1)" in str(caught.value)
     task.loss = lambda outputs, targets: mse_loss(outputs[:, 0], targets)
     make(lambda shard: task, Shard(), 0)
+
+
+class Detector(nn.Linear):
+    """Like torchvision's, it returns a loss in training mode, and otherwise its predictions."""
+
+    def forward(self, inputs: Tensor) -> Any:
+        outputs = super().forward(inputs)
+        return {"box": outputs.square().mean()} if self.training else list(outputs)
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda outputs, _: sum(outputs.values()),
+        lambda outputs, _: outputs["box"] if isinstance(outputs, dict) else torch.zeros(()),
+    ],
+)
+def test_names_the_mode_if_there_is_no_loss_in_evaluation_mode(loss: Any) -> None:
+    with raises(ErrorCode.INVALID_TASK, "model") as error:
+        make(lambda shard: a_task(model=Detector(4, 3), loss=loss), Shard(), 0)
+    assert "only in training mode" in error.value.headline
+
+
+def test_rejects_an_optimizer_with_tensors_outside_the_model() -> None:
+    def optimizer(parameters: Any) -> torch.optim.Optimizer:
+        return torch.optim.SGD([*parameters, nn.Parameter(torch.zeros(7))], 0.1)
+
+    with raises(ErrorCode.INVALID_TASK, "optimizer"):
+        make(lambda shard: a_task(optimizer=optimizer), Shard(), 0)
+
+
+def test_advises_to_convert_float64_data() -> None:
+    with raises(ErrorCode.TASK_DATA_MISMATCH) as error:
+        make(lambda shard: a_task(train_data=(X.double(), Y)), Shard(), 0)
+    assert ".float()" in error.value.hints[0]

@@ -25,7 +25,7 @@ PROPOSALS = st.builds(
     run=st.sampled_from([b"", FIRST, SECOND]),
     name=st.sampled_from(["", "fold-1"]),
     takes_any=st.booleans(),
-    finished=st.sampled_from([(), (FIRST,), (SECOND,), (FIRST, SECOND)]),
+    left=st.sampled_from([(), (FIRST,), (SECOND,), (FIRST, SECOND)]),
 )
 
 
@@ -92,7 +92,7 @@ def test_a_guest_that_is_not_in_its_own_roster_yet_follows() -> None:
 def test_an_interrupted_run_is_resumed_unless_a_partner_has_finished_it() -> None:
     interrupted = member(1, run=FIRST)
     assert choose(interrupted, member(0)) == Lead(resumes=True, followers=1)
-    assert choose(interrupted, member(2, finished=(FIRST,))) == Lead(resumes=False, followers=1)
+    assert choose(interrupted, member(2, left=(FIRST,))) == Lead(resumes=False, followers=1)
 
 
 def test_a_run_in_progress_precedes_a_run_without_partners() -> None:
@@ -109,16 +109,24 @@ def test_a_member_returns_to_a_run_in_which_it_had_partners() -> None:
 
 
 def test_a_member_follows_partners_that_have_finished_its_run() -> None:
-    moved_on = training(0, finished=(SECOND,))
+    moved_on = training(0, left=(SECOND,), ended=(SECOND,))
     assert choose(member(2, run=SECOND, is_shared=True), moved_on) == Follow(moved_on)
 
 
 def test_a_newcomer_prefers_a_waiting_partner_to_a_run_that_the_partner_has_finished() -> None:
     straggler = training(0)
-    partner = member(2, finished=(FIRST,))
+    partner = member(2, left=(FIRST,), ended=(FIRST,))
     assert choose(member(3), straggler, partner) == Follow(partner)
     assert choose(member(1), straggler, partner) == Lead(resumes=False, followers=1)
     assert choose(member(3, run=FIRST), straggler, partner) == Follow(straggler)
+
+
+def test_a_member_that_has_only_left_a_run_draws_nobody_out_of_it() -> None:
+    leaver = member(0, left=(FIRST,))
+    returning = member(2, run=FIRST, is_shared=True)
+    assert choose(returning, leaver) == Lead(resumes=True, followers=1)
+    assert choose(member(3), leaver, returning) == Follow(returning)
+    assert choose(member(3), leaver, training(1)) == Follow(training(1))
 
 
 def test_prefers_its_own_run_and_then_a_member_that_serves_weights() -> None:
@@ -140,7 +148,7 @@ def test_prefers_its_own_run_and_then_a_member_that_serves_weights() -> None:
     ],
 )
 def test_ignores_a_member_that_it_cannot_meet(other: Visitor) -> None:
-    assert choose(member(1, finished=(SECOND,)), other) == ALONE
+    assert choose(member(1, left=(SECOND,)), other) == ALONE
 
 
 def test_a_member_that_takes_any_run_follows_any_name() -> None:
@@ -161,7 +169,7 @@ def test_does_not_wait_for_a_leader_that_has_gone() -> None:
         (member(1, RunStage.STARTING, run=FIRST), True),
         (member(1, RunStage.STARTING, run=SECOND), False),
         (member(1, name="other"), False),
-        (member(1, finished=(FIRST,)), False),
+        (member(1, left=(FIRST,)), False),
     ],
 )
 def test_knows_who_is_on_the_way_into_its_run(visitor: Visitor, is_coming: bool) -> None:

@@ -187,8 +187,10 @@ $("pause").addEventListener("click", () => {
 });
 $("invite").addEventListener("click", () =>
   act({ do: "invite" }, ({ invitation }) => {
-    const isDaemon = store.frames.at(-1).nodes.some((node) => node.task);
-    $("invitation-text").value = isDaemon ? `p2pnode run --join ${invitation}` : `invitation="${invitation}"`;
+    const task = store.frames.at(-1).nodes.find((node) => node.task)?.task;
+    const isDaemon = Boolean(task);
+    const flag = isDaemon && task !== "digits" ? ` --task '${task.replaceAll("'", "'\\''")}'` : "";
+    $("invitation-text").value = isDaemon ? `p2pnode run${flag} --join ${invitation}` : `invitation="${invitation}"`;
     text("invitation-use", isDaemon ? "Run this on the other machine." : "Pass it to p2pnode.join on the other machine.");
     $("invitation").showModal();
   }),

@@ -209,7 +209,7 @@ def test_model_can_be_extracted_from_checkpoint(tmp_path: Path) -> None:
     node.checkpoint(tmp_path / "c.safetensors", {})
     size = extract(tmp_path / "c.safetensors", ["model."], tmp_path / "m.safetensors", {"age": "3"})
     assert size == (tmp_path / "m.safetensors").stat().st_size
-    model = tensors.state_of(node.local.model)
+    model = dict(tensors.named_tensors(node.local.model))  # With both names of a tied weight.
     del model["2.bias"]  # Frozen, so the task provides it.
     stored = load_file(tmp_path / "m.safetensors")
     assert stored.keys() == model.keys()

@@ -13,7 +13,7 @@ from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.messages import RunNotice, RunStage
 
 PEER = Identity(bytes(32)).peer
-OWN = RunNotice(run=b"this run", name="fold", finished=(b"finished",))
+OWN = RunNotice(run=b"this run", name="fold", left=(b"finished",))
 OTHER = RunNotice(run=b"that run", name="fold")
 
 
@@ -24,7 +24,7 @@ OTHER = RunNotice(run=b"that run", name="fold")
         ({}, 30.0, [True]),
         ({"name": "next"}, None, [False]),
         ({"run": b"finished"}, None, [False]),
-        ({"finished": (OWN.run,)}, None, [False]),
+        ({"left": (OWN.run,)}, None, [False]),
         ({"stage": RunStage.CHOOSING}, None, []),
         ({"stage": RunStage.CHOOSING, "name": "next"}, None, [False]),
         ({"stage": RunStage.CHOOSING, "name": "next"}, 30.0, []),

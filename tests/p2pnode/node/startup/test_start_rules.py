@@ -19,15 +19,15 @@ from p2pnode.node.startup.start_rules import (
     Resume,
     Stated,
     Stored,
-    Unreported,
     Wait,
     decide_start,
+    needs_reports,
 )
 from p2pnode.protocols.membership.rollback import sign_rollback
 from p2pnode.protocols.membership.run_choice import Follow
 from p2pnode.protocols.membership.visits import Visitor
-from p2pnode.protocols.wire.messages import RollbackOrder, RunNotice, RunStage
-from p2pnode.storage.runs import Run, RunState
+from p2pnode.protocols.wire.messages import RollbackOrder, RunKind, RunNotice, RunStage
+from p2pnode.storage.runs import Run, RunEnd, RunState
 from tests.support.core import SWARM_ID, identity, roster_of
 from tests.support.processes import ROOT
 
@@ -40,15 +40,17 @@ RUN = Run(
     name="",
     id=OLD,
     state=RunState.SHARED,
+    kind=RunKind.PLANNED,
     plan=100,
     partners=tuple(identity(each).peer for each in (BOB, CAT, BANNED)),
 )
-FINISHED = replace(RUN, is_finished=True, is_planned=True, is_final=True, final_steps=100)
+FINISHED = replace(RUN, end=RunEnd.FINAL, final_steps=100)
 NAMED = replace(FINISHED, name="main")
 ARCHIVED = replace(NAMED, is_archived=True)
-OPEN_ENDED = replace(RUN, plan=0, partners=())
+OPEN_ENDED = replace(RUN, kind=RunKind.OPEN_ENDED, plan=0, partners=())
+LEFT = replace(OPEN_ENDED, end=RunEnd.LEFT)
 ALONE = replace(RUN, state=RunState.ALONE, partners=())
-FROZEN = replace(RUN, is_frozen=True)
+FROZEN = replace(RUN, end=RunEnd.AGREED)
 ORDER = sign_rollback(identity(CREATOR), SWARM_ID, RollbackOrder(run=NEW, replaces=(OLD,)))
 DAEMON = {"is_script": False, "continue_finished": True, "resume_step": "run"}
 
@@ -81,8 +83,8 @@ def start(
     defaults = {"name": run.name if run else "", "plan": 100, "resume_step": 0, "min_members": 3}
     facts = Stored(runs=[run] if run else [], run=run, **stored or {})
     stated = Stated(**defaults | arguments)
-    if (decision := decide_start(facts, stated, Unreported.NOT_ASKED)) is not Wait.REPORTS:
-        return decision
+    if not needs_reports(facts, stated):
+        return decide_start(facts, stated, None)
     me = identity(ME).peer
     reported = Reported(me=me, roster=ROSTER, visitors=visitors, expects_more=expects_more)
     return decide_start(facts, stated, reported)
@@ -91,29 +93,51 @@ def start(
 ALL = (at_zero(BOB), at_zero(CAT))
 FRESH = at_zero(BOB, b"")
 IN_RUN = training(BOB)
-MOVED_ON = training(BOB, NEW, finished=(OLD,))
+MOVED_ON = training(BOB, NEW, left=(OLD,), ended=(OLD,))
+IN_OPEN_RUN = training(BOB, kind=RunKind.OPEN_ENDED, trains=False)
 ROLLED_BACK = training(BOB, NEW, rollback=ORDER)
 STARTS_OVER = Begin(abandoned=RUN)
 RETURNS = Join(IN_RUN, known=RUN)
 
 # By the first three columns of the guide's table: what is decided, and what should be.
 TABLE = {
-    "none | at step 0 | are starting too": lambda: [
+    "none | without a checkpoint |": lambda: [
         (start(None, FRESH), Begin()),
         (start(None, at_zero(CREATOR, b"")), Follow(at_zero(CREATOR, b""))),
         (start(None), Wait.PARTNER),
+        (start(None, IN_RUN), Join(IN_RUN)),
+        (start(RUN, FRESH, stored={"fits": False}), Begin()),
+        (start(ALONE, FRESH, resume_step="run"), Begin()),
+        (start(FINISHED, FRESH), Begin()),
     ],
-    "none | at step 0 | are in a run": lambda: [(start(None, IN_RUN), Join(IN_RUN))],
-    "none | at a checkpoint | are in a run": lambda: [
+    "none | at a checkpoint |": lambda: [
         (start(None, IN_RUN, resume_step=40), Join(IN_RUN)),
         (start(None, choosing(BOB), resume_step=40), Follow(choosing(BOB))),
         (start(None, resume_step=40, stored={"is_guest": True}), Wait.ADMISSION),
-    ],
-    "none | at a checkpoint | are in none": lambda: [
         (start(None, FRESH, resume_step=40), Refuse.NO_RUN_TO_RESUME),
         (start(None, resume_step=40), Refuse.NO_RUN_TO_RESUME),
+        (start(RUN, stored={"fits": False}, resume_step=40), Refuse.NO_RUN_TO_RESUME),
     ],
-    "interrupted | at step 0 | are all at step 0, or there are none": lambda: [
+    "rolled back | without a checkpoint | are in the new run": lambda: [
+        (start(RUN, ROLLED_BACK), Join(ROLLED_BACK)),
+        (start(RUN, *ALL, stored={"rollback": RollbackOrder(run=OLD)}), Resume(RUN)),
+    ],
+    "finished | with `continue_finished=True` | do the same": lambda: [
+        (
+            start(FINISHED, FRESH, plan=200, resume_step=100, continue_finished=True),
+            Begin(continued=FINISHED),
+        ),
+        (start(LEFT, plan=0, continue_finished=True), Resume(LEFT)),
+    ],
+    "finished | with its name, or at a checkpoint |": lambda: [
+        (start(NAMED), Resume(NAMED, is_finished=True)),
+        (start(NAMED, plan=0), Resume(NAMED, is_finished=True)),
+        (start(FINISHED, resume_step=100), Resume(FINISHED, is_finished=True)),
+        (start(ARCHIVED), Recall(ARCHIVED)),
+        (start(NAMED, plan=200), Refuse.PLAN_CHANGED),
+        (start(ARCHIVED, plan=200, resume_step=100), Refuse.PLAN_CHANGED),
+    ],
+    "interrupted, and planned | at step 0 | are all at step 0, or there are none": lambda: [
         (start(RUN, *ALL), STARTS_OVER),
         (start(RUN, *ALL, plan=7), STARTS_OVER),
         (start(RUN, *ALL, training(STRANGER, trains=False)), STARTS_OVER),
@@ -124,69 +148,54 @@ TABLE = {
         (start(RUN, *ALL, may_start_over=False), Resume(RUN)),
         (start(FROZEN, *ALL), Resume(FROZEN)),
     ],
-    "interrupted | at step 0 | lack a quorum": lambda: [(start(RUN, at_zero(BOB)), Wait.RETURN)],
-    "interrupted | at step 0 | have a quorum, but one stays away": lambda: [
+    "interrupted, and planned | at step 0 | are at step 0, but some stay away": lambda: [
+        (start(RUN, at_zero(BOB)), Wait.RETURN),
         (start(RUN, at_zero(BOB), min_members=2, expects_more=True), Wait.RETURN),
         (start(RUN, at_zero(BOB), min_members=2), Resume(RUN)),
-    ],
-    "interrupted | at step 0 | include one that trains or resumes": lambda: [
-        (start(RUN, IN_RUN, at_zero(CAT)), RETURNS),
-        (start(RUN, choosing(BOB)), Resume(RUN)),
-        (start(RUN, *ALL, choosing(STRANGER)), Resume(RUN)),
-    ],
-    'interrupted | at a checkpoint, with `"run"`, or as a daemon |': lambda: [
-        (start(RUN, *ALL, resume_step=40), Resume(RUN)),
-        (start(RUN, *ALL, resume_step="run"), Resume(RUN)),
-        (start(RUN, *ALL, **DAEMON), Resume(RUN)),
-    ],
-    'interrupted | with other `steps`, at step 0 or with `"run"` | are in it': lambda: [
-        (start(RUN, IN_RUN, plan=200), RETURNS),
-        (start(RUN, IN_RUN, plan=50, resume_step="run"), RETURNS),
-    ],
-    "interrupted | with other `steps`, at a checkpoint or as a daemon |": lambda: [
-        (start(RUN, IN_RUN, plan=200, resume_step=40), Refuse.PLAN_CHANGED),
-        (start(RUN, plan=200, **DAEMON), Refuse.PLAN_CHANGED),
     ],
     "interrupted | only to evaluate | have started over": lambda: [
         (start(RUN, ahead(BOB), plan=0, trains=False), Join(ahead(BOB), abandoned=RUN))
     ],
-    "interrupted, and open-ended | in any way |": lambda: [
-        (start(OPEN_ENDED, *ALL, plan=0), Resume(OPEN_ENDED))
-    ],
-    "interrupted, without a name | without a checkpoint | have finished it": lambda: [
+    "interrupted, without a name | without a checkpoint | have seen it end for all": lambda: [
         (start(RUN, MOVED_ON), Join(MOVED_ON)),
         (start(RUN, MOVED_ON, resume_step=40), Resume(RUN)),
     ],
-    "of other layers or metadata | without a checkpoint |": lambda: [
-        (start(RUN, FRESH, stored={"fits": False}), Begin()),
-        (start(RUN, stored={"fits": False}, resume_step=40), Refuse.NO_RUN_TO_RESUME),
-    ],
-    "interrupted, and always alone | with `min_members` above 1, without a checkpoint |": lambda: [
-        (start(ALONE, FRESH, resume_step="run"), Begin())
-    ],
-    "finished, without a name | without a checkpoint |": lambda: [
-        (start(FINISHED, FRESH), Begin())
-    ],
-    "finished | with its name, or at a checkpoint |": lambda: [
-        (start(NAMED), Resume(NAMED, is_finished=True)),
-        (start(FINISHED, resume_step=100), Resume(FINISHED, is_finished=True)),
-        (start(ARCHIVED), Recall(ARCHIVED)),
-    ],
-    "finished | the same, with other `steps` |": lambda: [
-        (start(NAMED, plan=200), Refuse.PLAN_CHANGED_AFTER_END),
-        (start(ARCHIVED, plan=200, resume_step=100), Refuse.PLAN_CHANGED_AFTER_END),
-    ],
-    "finished | with `continue_finished=True` | do the same": lambda: [
-        (
-            start(FINISHED, FRESH, plan=200, resume_step=100, continue_finished=True),
-            Begin(continued=FINISHED),
-        )
-    ],
-    "rolled back | without a checkpoint | are in the new run": lambda: [
-        (start(RUN, ROLLED_BACK), Join(ROLLED_BACK)),
-        (start(RUN, *ALL, stored={"rollback": RollbackOrder(run=OLD)}), Resume(RUN)),
+    "interrupted | | do anything else": lambda: [
+        (start(RUN, IN_RUN, at_zero(CAT)), RETURNS),
+        (start(RUN, choosing(BOB)), Resume(RUN)),
+        (start(RUN, *ALL, choosing(STRANGER)), Resume(RUN)),
+        (start(RUN, *ALL, resume_step=40), Resume(RUN)),
+        (start(RUN, *ALL, resume_step="run"), Resume(RUN)),
+        (start(RUN, *ALL, **DAEMON), Resume(RUN)),
+        (start(OPEN_ENDED, *ALL, plan=0), Resume(OPEN_ENDED)),
+        (start(RUN, IN_RUN, plan=200), RETURNS),
+        (start(RUN, IN_RUN, plan=50, resume_step="run"), RETURNS),
+        (start(RUN, IN_RUN, plan=200, resume_step=40), Refuse.PLAN_CHANGED),
+        (start(RUN, plan=200, **DAEMON), Refuse.PLAN_CHANGED),
     ],
 }
+
+
+@pytest.mark.parametrize("run", [RUN, OPEN_ENDED], ids=["planned", "open-ended"])
+@pytest.mark.parametrize(
+    "leaver",
+    [
+        training(BOB, NEW, left=(OLD,)),
+        training(CREATOR, NEW, left=(OLD,)),
+        at_zero(BOB, b"", left=(OLD,)),
+    ],
+)
+def test_nobody_follows_a_member_that_has_only_left(run: Run, leaver: Visitor) -> None:
+    assert start(run, leaver, plan=run.plan, resume_step="run") == Resume(run)
+
+
+def test_a_run_keeps_its_kind_once_it_is_shared() -> None:
+    assert start(None, IN_OPEN_RUN) is Refuse.OTHER_KIND
+    assert start(OPEN_ENDED) is Refuse.OTHER_KIND
+    assert start(LEFT, continue_finished=True) is Refuse.OTHER_KIND
+    assert start(RUN, plan=0, **DAEMON) is Refuse.OTHER_KIND
+    assert start(RUN, plan=0, trains=False) == Resume(RUN)
+    assert start(ALONE, plan=0, min_members=1) == Resume(ALONE)
 
 
 @pytest.mark.parametrize("row", TABLE)
@@ -213,7 +222,7 @@ def test_the_guide_has_the_same_rows() -> None:
         pytest.param([ahead(CREATOR), choosing(BOB)], id="the creator's, while one resumes"),
         pytest.param([at_zero(BOB), replace(at_zero(CAT), absent_s=1.0)], id="one has left"),
         pytest.param([at_zero(BOB), at_zero(CAT, NEW, name="other")], id="one has another name"),
-        pytest.param([training(STRANGER, NEW, finished=(OLD,))], id="a stranger has finished"),
+        pytest.param([training(STRANGER, NEW, left=(OLD,), ended=(OLD,))], id="a stranger's end"),
         pytest.param([MOVED_ON, choosing(CAT)], id="only one partner has finished"),
     ],
 )
@@ -223,5 +232,5 @@ def test_nothing_but_all_partners_resets_a_run(visitors: list[Visitor]) -> None:
 
 def test_a_named_run_that_one_member_has_finished_does_not_start_over() -> None:
     run = replace(RUN, name="main")
-    continuing = at_zero(BOB, b"", name="main", finished=(OLD,))
+    continuing = at_zero(BOB, b"", name="main", left=(OLD,))
     assert start(run, continuing, at_zero(CAT, name="main")) == Resume(run)

@@ -154,3 +154,37 @@ def test_a_peer_cannot_turn_the_exchange_on() -> None:
     bench.do(ev.Finish())
     assert not bench.of(fx.SendBulk, bench.all)
     assert bench.counts is None
+
+
+@pytest.mark.parametrize("offset", [0, 1])
+def test_a_flood_of_empty_gradients_is_penalized(offset: int) -> None:
+    bench = Sharing()
+    for step in range(5000):
+        bench.say(1, GradientPart(step % 2, 0, 0, offset, b""), after=1e-4)
+    assert bench.status.faults
+
+
+def test_quick_steps_are_no_flood() -> None:
+    bench = Sharing()
+    for step in range(5000):
+        bench.do(ev.GradientComputed(step, OWN))
+        bench.say(1, GradientPart(step, 10, 0, 0, THEIRS), after=1e-4)
+    assert not bench.status.faults
+
+
+def test_a_step_number_that_its_senders_record_contradicts_voids_no_step() -> None:
+    bench = Sharing()
+    bench.send(b"", step=1 << 60)
+    bench.compute()
+    bench.send(THEIRS)
+    assert bench.gathered == {OWN, THEIRS}
+
+
+def test_one_of_several_members_voids_no_step_with_a_false_record() -> None:
+    bench = Sharing(steps=PLAN // 2)
+    bench.befriend(2)
+    bench.say(2, message(2, plan=PLAN))
+    bench.send(b"", step=PLAN // 2)
+    bench.compute()
+    bench.say(2, GradientPart(0, 10, 0, 0, THEIRS))
+    assert bench.gathered == {OWN, THEIRS}

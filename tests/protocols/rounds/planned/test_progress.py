@@ -11,14 +11,17 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.model_state import Pace
-from p2pnode.protocols.api.phases import EndReason
+from p2pnode.protocols.api.phases import EndReason, Phase
 from p2pnode.protocols.core.core import Core
+from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.records.store import tag_of
 from p2pnode.protocols.rounds.planned.mean import pack_values
 from p2pnode.protocols.rounds.planned.mode import (
     BURST_S,
+    NO_LEDGER,
     REPORTS_PER_S_MAX,
     ProgressMode,
     ProgressSettings,
@@ -41,9 +44,16 @@ from p2pnode.protocols.rounds.planned.progress import (
 from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED, pack
 from p2pnode.protocols.wire.identity import peer_text
-from p2pnode.protocols.wire.messages import RECORD_BYTES_MAX, Ping, Pong, RecordKind, Records
+from p2pnode.protocols.wire.messages import (
+    RECORD_BYTES_MAX,
+    Ping,
+    Pong,
+    RecordKind,
+    Records,
+    RunKind,
+)
 from p2pnode.protocols.wire.signatures import sign_record
-from tests.support.core import SCOPE, Bench, identity
+from tests.support.core import SCOPE, Bench, identity, roster_of
 from tests.support.fake_nodes import fake_swarm
 from tests.support.swarm import Swarm
 
@@ -328,3 +338,36 @@ def test_hostile_records_raise_nothing_and_every_call_returns(seed: int) -> None
         assert len(returned[-1].values) in (0, 2)
         bench.down(1)  # It has answered no ping.
         bench.befriend(1)
+
+
+# The kind of a run
+
+
+def evaluator(*, is_open: bool = False, **settings: Any) -> Bench:
+    modes = (GossipSettings(), ProgressSettings(trains=False, has_ledger=False, **settings))
+    bench = Bench(modes=modes, roster=None if is_open else roster_of(1, 2))
+    bench.befriend(1)
+    return bench
+
+
+def pace_after_a_planned_end(bench: Bench) -> Pace:
+    end = {"end_reason": EndReason.DONE, "ledger": NO_LEDGER, "is_frozen": True, "has_left": True}
+    bench.say(1, message(1, plan=1, steps=1, **end))
+    bench.down(1)
+    bench.wait(15)
+    pace: Pace = bench.core.status(bench.now).of(ProgressStatus).pace
+    return pace
+
+
+def test_an_evaluator_takes_the_kind_of_the_first_member_that_trains() -> None:
+    assert pace_after_a_planned_end(evaluator()).phase is Phase.OVER
+    bench = evaluator()
+    bench.say(1, message(2, steps=5))
+    pace = pace_after_a_planned_end(bench)
+    assert (pace.kind, pace.has_end) == (RunKind.OPEN_ENDED, False)
+    assert ReportKind.OTHER_KIND in [report.kind for report in bench.of(fx.Report, bench.all)]
+
+
+@pytest.mark.parametrize("options", [{"is_open": True}, {"kind": RunKind.OPEN_ENDED}])
+def test_no_record_ends_an_open_ended_run_for_an_evaluator(options: dict[str, Any]) -> None:
+    assert not pace_after_a_planned_end(evaluator(**options)).has_end
