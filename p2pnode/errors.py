@@ -60,7 +60,7 @@ def with_hints(line: str, *hints: str) -> str:
 
 
 def split_hints(message: str) -> tuple[str, tuple[str, ...]]:
-    """Return the arguments from which `with_hints` has made `message`."""
+    """Return arguments from which `with_hints` makes `message`."""
     line, *hints = message.split(HINT_SEPARATOR)
     return line, tuple(hints)
 

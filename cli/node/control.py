@@ -191,8 +191,8 @@ def invite(
 ) -> None:
     """Print an invitation to the swarm.
 
-    Anyone who has the invitation can join with `p2pnode run --join INVITATION` until it expires or
-    is used up, so keep it secret. A ban revokes all invitations.
+    Anyone who has the invitation can join with `p2pnode run --join INVITATION --task TASK` until
+    it expires or is used up, so keep it secret. A ban revokes all invitations.
 
     The swarm's creator signs a new invitation. Any other member passes on the invitation that it
     was given, with its own addresses.

@@ -657,7 +657,7 @@ def _check_address(key: str, address: str) -> None:
         raise ConfigError(
             f"{key} contains an empty value",
             "remove it",
-            "check your script for an unset variable",
+            "if a script sets it, look for an unset variable",
             code=ErrorCode.INVALID_ADDRESS,
             subject=key,
         )

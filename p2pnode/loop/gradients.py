@@ -171,7 +171,7 @@ class GradientHook(StepHook):
             raise refuse(
                 "needs exactly one gradient for each swarm.step(), but this script has a second",
                 "use one optimizer, which calls its closure at most once, unlike L-BFGS or SAM",
-                "call swarm.step() after every optimizer.step()",
+                "if you do, call swarm.step() after every optimizer.step()",
             )
         self._has_shared = True
         trained = [value for group in optimizer.param_groups for value in group["params"]]
@@ -248,7 +248,7 @@ class GradientHook(StepHook):
             raise refuse(
                 "can't see the steps that train this model",
                 "use a torch.optim.Optimizer on the model's own parameters",
-                "don't compile the optimizer's step",
+                "if the optimizer's step is compiled, run it without that",
             )
         self._exchange(b"")
 

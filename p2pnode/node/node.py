@@ -255,7 +255,7 @@ class Node:
         driver = self._driver
         self._version = parts.jobs.progress.version
         self._first_model = FirstModel(driver.snapshot, is_expected=self._entry.may_be_stale)
-        if self._entry.is_finished:
+        if self._entry.has_final_model:
             parts.jobs.checkpoints.keep_last()
         self._evaluations = EvaluationExchange(
             parts, snapshot=driver.snapshot, post_event=driver.post_event
@@ -518,7 +518,7 @@ class Node:
         digest = (await parts.jobs.evaluator.evaluate()).model
         members = contributions(members_of(self._driver.snapshot()))
         log.info("%s", printable(describe_run(parts.run.id.hex(), parts.run.name, digest, members)))
-        if self._entry.is_finished:
+        if self._entry.has_final_model:
             line = "that run had finished before this start"
             log.info("%s", with_hints(line, f"to train again, {NEW_RUN_HINT}"))
         elif not self.config.evaluate_only:

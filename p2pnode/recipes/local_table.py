@@ -397,7 +397,7 @@ def describe(
             f"the label {given.label.name!r} has too few values: a member needs {COUNT_MIN} rows "
             "for a class to count, and there must be two classes",
             "check --label and --task",
-            "wait for more members",
+            "if they are right, wait for more members",
             code=ErrorCode.INVALID_TABLE,
             subject=given.label.name,
         )

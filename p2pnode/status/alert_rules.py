@@ -153,7 +153,7 @@ def _machine_alerts(status: NodeStatus) -> Iterator[Alert]:
             Severity.ERROR,
             f"{_STORAGE_NAMES[part]} can't be written ({split_hints(failure)[0]})",
             "free disk space",
-            "check the directory's permissions",
+            "if there is space, check the directory's permissions",
             subject=part.value,
         )
     for sink in status.metrics:

@@ -105,15 +105,18 @@ def guest_hints(reach: Reach, *, uses_public_network: bool) -> tuple[str, ...]:
         case Reach.PUBLIC_NETWORK:
             return (is_running if uses_public_network else OPT_IN_HINT,)
         case Reach.INTERNET:
-            return is_running, "check that no firewall blocks these addresses"
+            return is_running, "then check that no firewall blocks these addresses"
         case Reach.NOWHERE:
-            return is_running, "ask for a new invitation"
+            return is_running, "if one is, ask for a new invitation"
         case Reach.MACHINE:
             listen = "if it is elsewhere, have it listen on /ip4/0.0.0.0/tcp/0 and invite again"
             return is_running, listen
         case Reach.VPN:
-            return "connect this machine to that VPN", is_running
-    return is_running, f"from another network, ask the inviter for {ACROSS_NETWORKS}"
+            return "connect this machine to that VPN", f"then {is_running}"
+    return (
+        is_running,
+        f"if you are in another network, ask the inviter for {ACROSS_NETWORKS}",
+    )
 
 
 def describe_no_response(

@@ -30,7 +30,7 @@ SEED_HINT = (
     "if they are randomly initialized, such as a new pooler, call torch.manual_seed(0) at all "
     "sites before you build the model"
 )
-CHECKPOINT_HINT = "load the same pretrained checkpoint and revision at all sites"
+CHECKPOINT_HINT = "if they are pretrained, load the same checkpoint and revision at all sites"
 
 
 class _Hashes(NamedTuple):

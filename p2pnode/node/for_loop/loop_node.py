@@ -135,7 +135,7 @@ class LoopNode(Node):
             run=entry.run,
             is_resumed=entry.is_resumed,
             last_plan=entry.last_plan,
-            is_finished=entry.is_finished,
+            is_finished=entry.has_final_model,
         )
 
     async def answer(self, call: Request[Any]) -> Any:

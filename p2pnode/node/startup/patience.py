@@ -61,7 +61,7 @@ class Patience:
             raise ConfigError(
                 f"could not join after {self._timeout_s:g} s without progress while {activity}",
                 *map(printable, hints or ["check that the other members are running"]),
-                "raise timeout_s",
+                "to wait longer, raise timeout_s",
                 code=ErrorCode.JOIN_TIMED_OUT,
                 subject="timeout_s",
             )

@@ -5,42 +5,44 @@ from __future__ import annotations
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.node.startup.start_rules import Refuse, Stated
 from p2pnode.storage.directory import NEW_RUN_HINT
 from p2pnode.storage.runs import FROM_CHECKPOINT_HINT, Run
 
 TRAIN_TASK_ON_HINT = f"to train on, export its model, load that in your task, and {NEW_RUN_HINT}"
 
 
-def explain(refusal: Refuse, run: Run | None, stated: Stated, data_dir: Path) -> ConfigError:
-    """Return the error for a refusal. `run` is the stored run of the stated name."""
-    if refusal is Refuse.NO_RUN_TO_SERVE:
-        return ConfigError(
-            f"serve is set, but {data_dir} has no finished run of this model and name to serve",
-            "leave out serve, or pass on the model with `p2pnode export`",
-            code=ErrorCode.NO_RUN_TO_RESUME,
-            subject="serve",
-        )
-    if refusal is Refuse.NO_RUN_TO_RESUME:
-        return ConfigError(
-            f"the script resumes at step {stated.resume_step:,}, but neither {data_dir} nor a "
-            "member that is online has its run",
-            "pass the data_dir, the run and the model of its last start",
-            "if this is a new machine, pass an invitation from a member that is still in the run",
-            FROM_CHECKPOINT_HINT,
-            code=ErrorCode.NO_RUN_TO_RESUME,
-            subject="resume_step",
-        )
-    if refusal is Refuse.OTHER_KIND:
-        return _explain_other_kind(stated)
-    assert run is not None, "only a stored run has a plan"
-    change = f"has planned {run.plan:,} steps in the run '{run.label}', but now {stated.plan:,}"
+def no_run_to_serve(data_dir: Path) -> ConfigError:
+    """Return the error for a start with `serve` and without a finished run."""
+    return ConfigError(
+        f"serve is set, but {data_dir} has no finished run of this model and name to serve",
+        "leave out serve, or pass on the model with `p2pnode export`",
+        code=ErrorCode.NO_RUN_TO_RESUME,
+        subject="serve",
+    )
+
+
+def no_run_to_resume(step: int | str, data_dir: Path) -> ConfigError:
+    """Return the error for a script whose own checkpoint belongs to no run that can be entered."""
+    return ConfigError(
+        f"the script resumes at step {step:,}, but neither {data_dir} nor a member that is online "
+        "has its run",
+        "pass the data_dir, the run and the model of its last start",
+        FROM_CHECKPOINT_HINT,
+        "if this is a new machine, pass an invitation from a member that is still in the run",
+        code=ErrorCode.NO_RUN_TO_RESUME,
+        subject="resume_step",
+    )
+
+
+def plan_changed(run: Run, plan: int, *, is_script: bool) -> ConfigError:
+    """Return the error for another plan in a finished run, or together with a checkpoint."""
+    change = f"has planned {run.plan:,} steps in the run '{run.label}', but now {plan:,}"
     if run.is_finished:
         line = f"this member {change}, and that run is finished"
-        hints = _hints_after_end(stated)
+        hints = _hints_after_end(is_script=is_script)
     else:
         line = f"this member {change}, so the step of its checkpoint is ambiguous"
-        hints = _hints_for_plan(run, stated)
+        hints = _hints_for_plan(run, is_script=is_script)
     return ConfigError(line, *hints, code=ErrorCode.CONFLICTING_SETTINGS, subject="steps")
 
 
@@ -54,14 +56,15 @@ def has_ended(run: Run) -> ConfigError:
     )
 
 
-def _explain_other_kind(stated: Stated) -> ConfigError:
-    if stated.plan:
+def other_kind(plan: int, *, is_script: bool) -> ConfigError:
+    """Return the error for a plan in an open-ended run, or for none in a planned run."""
+    if plan:
         line = "the run is open-ended, so its members have no number of steps"
-        hint = "pass steps=math.inf" if stated.is_script else "leave out --steps"
+        hint = "pass steps=math.inf" if is_script else "leave out --steps"
     else:
         line = "the run is planned, so this member needs a number of steps too"
-        hint = "pass it as steps=" if stated.is_script else "pass it with --steps"
-    option = "run=" if stated.is_script else "--run"
+        hint = "pass it as steps=" if is_script else "pass it with --steps"
+    option = "run=" if is_script else "--run"
     return ConfigError(
         line,
         hint,
@@ -71,8 +74,8 @@ def _explain_other_kind(stated: Stated) -> ConfigError:
     )
 
 
-def _hints_after_end(stated: Stated) -> list[str]:
-    if not stated.is_script:
+def _hints_after_end(*, is_script: bool) -> list[str]:
+    if not is_script:
         return [TRAIN_TASK_ON_HINT]
     return [
         "to train on from its final model, pass continue_finished=True at all sites",
@@ -80,9 +83,9 @@ def _hints_after_end(stated: Stated) -> list[str]:
     ]
 
 
-def _hints_for_plan(run: Run, stated: Stated) -> list[str]:
+def _hints_for_plan(run: Run, *, is_script: bool) -> list[str]:
     restore = f"plan {run.plan:,} steps again: those of the whole run, not only the remaining ones"
-    if not stated.is_script:
+    if not is_script:
         return [restore, f"for another plan, have all members {NEW_RUN_HINT}"]
     return [
         "for another batch size or other data, start without the checkpoint while the others wait",

@@ -44,7 +44,6 @@ from p2pnode.node.startup.start_rules import (
     Begin,
     Join,
     Recall,
-    Refuse,
     Reported,
     Resume,
     Stated,
@@ -155,7 +154,7 @@ class RunEntry:
         last_plan: Its plan at that time, if this start has changed it, and otherwise 0.
         has_leader: True if this member follows another into the run.
         may_have_peers: False if it has looked for other members of the run, and found none.
-        is_finished: True if this member has finished the run, and only passes on its final model.
+        has_final_model: True if the run has ended for all, and this member only passes that on.
         is_rolled_back: True if this member's run has been replaced; see `membership.rollback`.
     """
 
@@ -177,7 +176,7 @@ class RunEntry:
         self.is_rolled_back = False
         self._order = NO_ROLLBACK  # What `read_rollback` returned when the run was entered.
         self.may_have_peers = not (isinstance(access, Access) and access.is_alone)
-        self.is_finished = False
+        self.has_final_model = False
         self._config = config
         self._disk = disk
         self._access = access
@@ -185,6 +184,7 @@ class RunEntry:
         self._is_loop = request.ask_loop is not None
         self._swarm_id = access.roster.swarm_id
         self._stored = Stored(
+            data_dir=config.data_dir,
             runs=[run for run in read_runs(config.data_dir) if run.swarm_id == self._swarm_id],
             is_guest=isinstance(access, Access) and not access.keyring.created,
         )
@@ -265,8 +265,8 @@ class RunEntry:
 
     def _decide(self, reported: Reported | None) -> Resume | Begin | Join | Follow | Wait:
         decision = decide_start(self._stored, self._stated, reported)
-        if isinstance(decision, Refuse):
-            raise refusals.explain(decision, self._stored.run, self._stated, self._config.data_dir)
+        if isinstance(decision, ConfigError):
+            raise decision
         if isinstance(decision, Recall):
             if self._stated.serve:
                 label = decision.run.label
@@ -425,7 +425,7 @@ class RunEntry:
         self.has_leader = False
         self._transport = None
         if isinstance(decision, Resume):
-            self.is_finished = decision.is_finished
+            self.has_final_model = decision.has_final_model
             await self._reopen(decision.run)
             await self._prepare_loop()
             return
@@ -607,7 +607,7 @@ class RunEntry:
             ConfigError: They may hold steps beyond the privacy budget, which a loop can take. Or
                 this member and the run differ in how they share gradients.
         """
-        if self._stated.trains and not self.is_finished:
+        if self._stated.trains and not self.has_final_model:
             check_terms(self.request.gradient_terms, self.run.directory, is_loop=self._is_loop)
         is_spent = ready.spent is not None and ready.spent.is_over
         if is_spent and self._is_loop and not (self.has_leader or self.is_resumed):
@@ -664,7 +664,7 @@ class RunEntry:
     async def record(self, state: RunState) -> None:
         """Make this the member's current run. A run that was shared never counts as alone again."""
         async with self._record_lock:
-            if self.is_finished:
+            if self.has_final_model:
                 return
             if state is RunState.ALONE and self.run.state is RunState.SHARED:
                 state = RunState.SHARED
@@ -683,13 +683,13 @@ class RunEntry:
             partners = tuple(sorted({*self.run.partners, *pace.partners}))
             end = RunEnd.AGREED if pace.is_frozen else self.run.end
             run = replace(self.run, kind=pace.kind, partners=partners, end=end)
-            if run != self.run and not self.is_finished:
+            if run != self.run and not self.has_final_model:
                 await self._disk.retry_until_written(partial(self._save, run))
 
     async def finish(self, steps: int, members: Sequence[Contribution]) -> None:
         """Record that this member has the final model, after this many steps of its own."""
         async with self._record_lock:
-            self.is_finished = True
+            self.has_final_model = True
             finish = partial(mark_finished, self.run, steps=steps, final_members=members)
             await self._disk.retry_until_written(finish)
 
@@ -706,7 +706,7 @@ class RunEntry:
 
     async def begin(self) -> None:
         """Record that training begins, and drop the ledgers of old runs."""
-        if self.is_finished:
+        if self.has_final_model:
             return
         await self.record(RunState.ALONE)
         with suppress(OSError):  # The next start tries again.

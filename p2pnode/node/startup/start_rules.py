@@ -13,8 +13,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from pathlib import Path
 from typing import Literal
 
+from p2pnode.errors import ConfigError
+from p2pnode.node.startup import refusals
 from p2pnode.protocols.membership.rollback import find_successors
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.membership.run_choice import Follow, Lead, choose_run, may_meet
@@ -44,6 +47,7 @@ class Stored:
         is_guest: True if another member has created the swarm.
     """
 
+    data_dir: Path
     runs: Sequence[Run] = ()
     run: Run | None = None
     fits: bool = True
@@ -116,10 +120,10 @@ class Reported:
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """Return to a stored run. If it `is_finished`, only to load and pass on its final model."""
+    """Return to a stored run. If the member `has_final_model`, only to load and pass that on."""
 
     run: Run
-    is_finished: bool = False
+    has_final_model: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,17 +160,8 @@ class Wait(Enum):
     RETURN = auto()  # The run starts over if its other members come at step 0 too.
 
 
-class Refuse(Enum):
-    """Why a start makes no sense."""
-
-    NO_RUN_TO_RESUME = auto()
-    NO_RUN_TO_SERVE = auto()
-    OTHER_KIND = auto()
-    PLAN_CHANGED = auto()  # The run is finished, or a checkpoint's step number is ambiguous.
-
-
-# With `Follow`, the member waits until that leader is in its run.
-Decision = Resume | Recall | Begin | Join | Follow | Wait | Refuse
+# With `Follow`, the member waits until that leader is in its run. An error refuses the start.
+Decision = Resume | Recall | Begin | Join | Follow | Wait | ConfigError
 
 
 def decide_start(stored: Stored, stated: Stated, reported: Reported | None) -> Decision:
@@ -269,20 +264,20 @@ class _Start:
             return self._decide_with(reported)
         return Begin(abandoned=self._attempt) if self._attempt else self._lead(self.previous)
 
-    def _decide_offline(self) -> Recall | Refuse | None:
+    def _decide_offline(self) -> Recall | ConfigError | None:
         stated = self._stated
         run = self.previous
         if run is None:
             if stated.serve:
-                return Refuse.NO_RUN_TO_SERVE
+                return refusals.no_run_to_serve(self._stored.data_dir)
             is_other_model = stated.has_checkpoint and not self._stored.fits
-            return Refuse.NO_RUN_TO_RESUME if is_other_model else None
+            return self._no_run_to_resume() if is_other_model else None
         if self._serves(run):
             return None
         stays_finished = self._stays_finished(run)
         # A script goes on, because it may be a sweep that can serve its later runs.
         if stated.serve and not (stays_finished and stated.is_script):
-            return Refuse.NO_RUN_TO_SERVE
+            return refusals.no_run_to_serve(self._stored.data_dir)
         if stays_finished or (run.is_closed and not stated.is_script):
             return self._check_steps(run) or Recall(run)
         return None
@@ -298,23 +293,28 @@ class _Start:
         has_guessed = run.state is RunState.ALONE and self._stored.is_guest
         return has_guessed or self._is_rolled_back(run) or not self._stated.continue_finished
 
-    def _check_steps(self, run: Run) -> Refuse | None:
+    def _check_steps(self, run: Run) -> ConfigError | None:
         """Refuse a number of steps that does not fit the stored run."""
         stated = self._stated
         # Nobody else relies on the kind of a run that this member has had to itself.
         if stated.kind.excludes(run.kind) and run.state is RunState.SHARED and not run.is_over:
-            return Refuse.OTHER_KIND
+            return refusals.other_kind(stated.plan, is_script=stated.is_script)
         if not (run.plan and stated.plan) or stated.plan in (run.plan, *run.earlier_plans):
             return None
         is_ambiguous = stated.has_checkpoint or not stated.is_script
-        return Refuse.PLAN_CHANGED if run.is_finished or is_ambiguous else None
+        if run.is_finished or is_ambiguous:
+            return refusals.plan_changed(run, stated.plan, is_script=stated.is_script)
+        return None
 
-    def _lead(self, run: Run | None) -> Resume | Begin | Refuse:
+    def _no_run_to_resume(self) -> ConfigError:
+        return refusals.no_run_to_resume(self._stated.resume_step, self._stored.data_dir)
+
+    def _lead(self, run: Run | None) -> Resume | Begin | ConfigError:
         stated = self._stated
         if run is not None and self._can_enter(run):
-            return self._check_steps(run) or Resume(run, is_finished=self._serves(run))
+            return self._check_steps(run) or Resume(run, has_final_model=self._serves(run))
         if stated.has_checkpoint and not (run is not None and stated.continue_finished):
-            return Refuse.NO_RUN_TO_RESUME
+            return self._no_run_to_resume()
         is_fresh = self.notice.starts_over and not stated.continue_finished
         return Begin(continued=None if is_fresh else run)
 
@@ -436,18 +436,20 @@ class _Start:
             return Wait.PARTNER
         return None if reported.has_heard_all else Wait.REPORTS
 
-    def _join(self, leader: Visitor, abandoned: Run | None, reported: Reported) -> Join | Refuse:
+    def _join(
+        self, leader: Visitor, abandoned: Run | None, reported: Reported
+    ) -> Join | ConfigError:
         stated = self._stated
         notices = (each.notice for each in reported.visitors)
         kinds = {each.kind for each in notices if _is_training_in(each, leader.notice.run)}
         if any(map(stated.kind.excludes, kinds)):
-            return Refuse.OTHER_KIND
+            return refusals.other_kind(stated.plan, is_script=stated.is_script)
         key = (leader.notice.run, leader.schema)
         same = [run for run in self._stored.runs if (run.id, run.schema) == key]
         if same and not same[-1].is_closed:
             return self._check_steps(same[-1]) or Join(leader, known=same[-1])
         if stated.has_checkpoint and self.previous is not None and not stated.continue_finished:
-            return Refuse.NO_RUN_TO_RESUME  # The checkpoint is from another run.
+            return self._no_run_to_resume()  # The checkpoint is from another run.
         return Join(leader, abandoned=abandoned)
 
 

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from p2pnode.errors import ConfigError
 from p2pnode.node.startup.start_rules import (
     Begin,
     Decision,
     Join,
     Recall,
-    Refuse,
     Reported,
     Resume,
     Stated,
@@ -52,6 +52,9 @@ LEFT = replace(OPEN_ENDED, end=RunEnd.LEFT)
 ALONE = replace(RUN, state=RunState.ALONE, partners=())
 FROZEN = replace(RUN, end=RunEnd.AGREED)
 ORDER = sign_rollback(identity(CREATOR), SWARM_ID, RollbackOrder(run=NEW, replaces=(OLD,)))
+NO_RUN = "has its run"
+PLAN_CHANGED = "steps in the run .* but now"
+OTHER_KIND = "the run is (open-ended|planned)"
 DAEMON = {"is_script": False, "continue_finished": True, "resume_step": "run"}
 
 
@@ -78,16 +81,20 @@ def start(
     stored: dict[str, Any] | None = None,
     expects_more: bool = False,
     **arguments: Any,
-) -> Decision:
+) -> Decision | str:
     """Decide as a node does. By default, a script of three sites starts at step 0."""
     defaults = {"name": run.name if run else "", "plan": 100, "resume_step": 0, "min_members": 3}
-    facts = Stored(runs=[run] if run else [], run=run, **stored or {})
+    facts = Stored(data_dir=Path("data"), runs=[run] if run else [], run=run, **stored or {})
     stated = Stated(**defaults | arguments)
-    if not needs_reports(facts, stated):
-        return decide_start(facts, stated, None)
     me = identity(ME).peer
     reported = Reported(me=me, roster=ROSTER, visitors=visitors, expects_more=expects_more)
-    return decide_start(facts, stated, reported)
+    decision = decide_start(facts, stated, reported if needs_reports(facts, stated) else None)
+    if not isinstance(decision, ConfigError):
+        return decision
+    (refusal,) = (
+        each for each in (NO_RUN, PLAN_CHANGED, OTHER_KIND) if re.search(each, str(decision))
+    )
+    return refusal
 
 
 ALL = (at_zero(BOB), at_zero(CAT))
@@ -114,9 +121,9 @@ TABLE = {
         (start(None, IN_RUN, resume_step=40), Join(IN_RUN)),
         (start(None, choosing(BOB), resume_step=40), Follow(choosing(BOB))),
         (start(None, resume_step=40, stored={"is_guest": True}), Wait.ADMISSION),
-        (start(None, FRESH, resume_step=40), Refuse.NO_RUN_TO_RESUME),
-        (start(None, resume_step=40), Refuse.NO_RUN_TO_RESUME),
-        (start(RUN, stored={"fits": False}, resume_step=40), Refuse.NO_RUN_TO_RESUME),
+        (start(None, FRESH, resume_step=40), NO_RUN),
+        (start(None, resume_step=40), NO_RUN),
+        (start(RUN, stored={"fits": False}, resume_step=40), NO_RUN),
     ],
     "rolled back | without a checkpoint | are in the new run": lambda: [
         (start(RUN, ROLLED_BACK), Join(ROLLED_BACK)),
@@ -130,12 +137,12 @@ TABLE = {
         (start(LEFT, plan=0, continue_finished=True), Resume(LEFT)),
     ],
     "finished | with its name, or at a checkpoint |": lambda: [
-        (start(NAMED), Resume(NAMED, is_finished=True)),
-        (start(NAMED, plan=0), Resume(NAMED, is_finished=True)),
-        (start(FINISHED, resume_step=100), Resume(FINISHED, is_finished=True)),
+        (start(NAMED), Resume(NAMED, has_final_model=True)),
+        (start(NAMED, plan=0), Resume(NAMED, has_final_model=True)),
+        (start(FINISHED, resume_step=100), Resume(FINISHED, has_final_model=True)),
         (start(ARCHIVED), Recall(ARCHIVED)),
-        (start(NAMED, plan=200), Refuse.PLAN_CHANGED),
-        (start(ARCHIVED, plan=200, resume_step=100), Refuse.PLAN_CHANGED),
+        (start(NAMED, plan=200), PLAN_CHANGED),
+        (start(ARCHIVED, plan=200, resume_step=100), PLAN_CHANGED),
     ],
     "interrupted, and planned | at step 0 | are all at step 0, or there are none": lambda: [
         (start(RUN, *ALL), STARTS_OVER),
@@ -170,8 +177,8 @@ TABLE = {
         (start(OPEN_ENDED, *ALL, plan=0), Resume(OPEN_ENDED)),
         (start(RUN, IN_RUN, plan=200), RETURNS),
         (start(RUN, IN_RUN, plan=50, resume_step="run"), RETURNS),
-        (start(RUN, IN_RUN, plan=200, resume_step=40), Refuse.PLAN_CHANGED),
-        (start(RUN, plan=200, **DAEMON), Refuse.PLAN_CHANGED),
+        (start(RUN, IN_RUN, plan=200, resume_step=40), PLAN_CHANGED),
+        (start(RUN, plan=200, **DAEMON), PLAN_CHANGED),
     ],
 }
 
@@ -190,10 +197,10 @@ def test_nobody_follows_a_member_that_has_only_left(run: Run, leaver: Visitor) -
 
 
 def test_a_run_keeps_its_kind_once_it_is_shared() -> None:
-    assert start(None, IN_OPEN_RUN) is Refuse.OTHER_KIND
-    assert start(OPEN_ENDED) is Refuse.OTHER_KIND
-    assert start(LEFT, continue_finished=True) is Refuse.OTHER_KIND
-    assert start(RUN, plan=0, **DAEMON) is Refuse.OTHER_KIND
+    assert start(None, IN_OPEN_RUN) == OTHER_KIND
+    assert start(OPEN_ENDED) == OTHER_KIND
+    assert start(LEFT, continue_finished=True) == OTHER_KIND
+    assert start(RUN, plan=0, **DAEMON) == OTHER_KIND
     assert start(RUN, plan=0, trains=False) == Resume(RUN)
     assert start(ALONE, plan=0, min_members=1) == Resume(ALONE)
 
