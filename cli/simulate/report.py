@@ -176,4 +176,5 @@ def _describe_exchange(result: Result) -> Iterator[str]:
     if ledger.states == 1:
         yield "all nodes ended with the same shared model"
     elif ledger.states > 1:
-        yield f"the nodes ended with {count(ledger.states)} versions of the shared model"
+        versions = f"{count(ledger.states)} versions of the shared model"
+        yield f"the nodes ended with {versions}, because not all updates had reached all"

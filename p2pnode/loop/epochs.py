@@ -1,16 +1,20 @@
 """End each epoch with the shared model, and warn a script that is about to ship local weights.
 
-An epoch ends when its loader is exhausted. But some loops, such as Ignite's, take `len(loader)`
-batches and never ask for another. So an epoch already ends with the last step of its last batch,
-if the earlier batches show which step that is; see `_Rhythm`.
+An epoch ends when its loader is exhausted, which a `for` statement always finds out. But a loop
+that calls `next`, such as Ignite's, may take `len(loader)` batches and never ask for another. Its
+epoch ends with the last step of its last batch, if the earlier batches show which step that is; see
+`_Rhythm`.
 """
 
 from __future__ import annotations
 
+import dis
+import inspect
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
+from types import FrameType
 from typing import Any, Generic, TypeVar
 
 from torch.utils.data import IterableDataset
@@ -35,12 +39,18 @@ LOCAL_STATE_DICT = with_hints(
     "to validate and save the shared model, train with `for batch in swarm.epoch(loader):` and "
     "do so after that loop",
 )
+END_UNNOTICED = with_hints(
+    "warning: this state_dict() has this member's local weights, because the loop has not asked "
+    "for a batch after the last, and so its epoch has not ended",
+    "validate and save inside `with swarm.shared(wait=True):`",
+)
 COPIES_WERE_LOCAL = with_hints(
     "any copies of the model that the script has made during training, such as checkpoints, have "
     "local weights",
     "save the model after a complete swarm.epoch(), which ends with the shared model",
     "to write the final model, run `p2pnode export`",
 )
+WATCHED_BATCHES = 32  # More than a usual period of gradient accumulation.
 
 T = TypeVar("T")
 
@@ -59,10 +69,11 @@ class Epoch(Generic[T]):
             The loader's batches. After the last, the model holds the shared weights.
         """
         self._epochs.begin()
-        length = _reliable_length(self._loader)
+        length = 0 if _is_resumed_by_loop(inspect.currentframe()) else _length_of(self._loader)
         try:
             for count, batch in enumerate(self._loader, 1):
-                self._epochs.begin_batch(is_last=count == length)
+                if length:
+                    self._epochs.begin_batch(is_last=count == length)
                 yield batch
         except GeneratorExit:
             self._epochs.abandon()
@@ -106,7 +117,15 @@ class Epoch(Generic[T]):
             setattr(self._loader, name, value)
 
 
-def _reliable_length(loader: object) -> int:
+def _is_resumed_by_loop(generator: FrameType | None) -> bool:
+    """Return True if `for` or `yield from` has asked for a generator's item, and not `next`."""
+    caller = None if generator is None else generator.f_back
+    if caller is None:
+        return False
+    return dis.opname[caller.f_code.co_code[caller.f_lasti]] in ("FOR_ITER", "SEND")
+
+
+def _length_of(loader: object) -> int:
     """Return 0 if it is unknown. The workers of a stream may yield more batches than it states."""
     if isinstance(getattr(loader, "dataset", None), IterableDataset):
         return 0
@@ -128,11 +147,13 @@ class _Rhythm:
         self._steps = 0  # In this batch.
         self._steps_max = 0
         self._after_step: list[float] | None = None
-        self._changes_model: bool | None = None  # Only the first batch with a step is watched.
+        self._watched = 0
+        self._changes_model = False
 
     def end_batch(self) -> None:
         if self._after_step is not None:
-            self._changes_model = self._checksums() != self._after_step
+            self._watched += 1
+            self._changes_model |= self._checksums() != self._after_step
             self._after_step = None
         self._steps_max = max(self._steps_max, self._steps)
         self._steps = 0
@@ -144,12 +165,12 @@ class _Rhythm:
 
     def on_step(self) -> None:
         self._steps += 1
-        if self._changes_model is None:
+        if self._watched < WATCHED_BATCHES:
             self._after_step = self._checksums()
 
     @property
     def has_ended_batch(self) -> bool:
-        return self._steps == self._steps_max and self._changes_model is False
+        return self._steps == self._steps_max and not self._changes_model
 
 
 class Epochs:
@@ -164,6 +185,7 @@ class Epochs:
         self._began_at_step: int | None = None  # None between two epochs.
         self._is_abandoned = False  # From a `break` until the next epoch.
         self._rhythm = _Rhythm(self._checksums)
+        self._is_counted = False  # True if the loop may never ask for a batch after the last.
         self._is_in_last_batch = False
         self._has_ended_early = False  # From the last batch's last step until the loader's end.
         self._warnings: set[str] = set()
@@ -187,6 +209,7 @@ class Epochs:
         if self._is_unfinished:
             self._warn_once(EPOCH_UNFINISHED)
         self._is_abandoned = False
+        self._is_counted = False
         self._is_in_last_batch = False
         self._has_ended_early = False
         self._rhythm.begin_epoch()
@@ -194,9 +217,12 @@ class Epochs:
         self._swap.release()
 
     def begin_batch(self, *, is_last: bool) -> None:
-        """Record that the loop gets its next batch."""
+        """Record that a loop that calls `next` gets a batch."""
         self._rhythm.end_batch()
+        self._is_counted = True
         self._is_in_last_batch = is_last
+        if is_last and self._has_trained:
+            self._install_hook()
         if self._has_ended_early:  # The loader has more batches than its length.
             self._swap.release()
 
@@ -207,7 +233,7 @@ class Epochs:
 
     def after_step(self) -> None:
         """End the epoch if this was its last step."""
-        if self._began_at_step is None:
+        if self._began_at_step is None or not self._is_counted:
             return
         self._rhythm.on_step()
         if self._is_in_last_batch and self._rhythm.has_ended_batch:
@@ -304,6 +330,8 @@ class Epochs:
             self._warn_once(EPOCH_UNFINISHED)
         elif self._is_unaware:
             self._warn_once(LOCAL_STATE_DICT)
+        elif self._is_in_last_batch:
+            self._warn_once(END_UNNOTICED)
 
     def _warn_once(self, warning: str) -> None:
         if warning not in self._warnings and self._member.node is not None:

@@ -110,7 +110,7 @@ class SetupWatch(StepHook):
             notify(
                 f"warning: {problem}",
                 "pass join() one module that holds all, such as nn.ModuleList([model, criterion])",
-                "then, if they must stay local, leave them out of share=",
+                "if they must stay local, do that too, and pass a share= that leaves them out",
             )
 
     def conclude(self) -> None:

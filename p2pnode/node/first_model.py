@@ -21,7 +21,7 @@ from p2pnode.protocols.rounds.status import LedgerStatus
 log = logging.getLogger(__name__)
 
 UNTRAINED = with_hints(
-    "answering from the initial weights, because the swarm's model has not arrived",
+    "answering without the swarm's model, which has not arrived",
     "`status().alerts` and `p2pnode doctor` show why",
 )
 
@@ -32,9 +32,13 @@ class FirstModel:
     Args:
         snapshot: Returns the core's status.
         is_expected: False if this node has started the run, so that no peer can be further.
+        knows_swarm: False if it may be the first node of an open swarm, whose own steps then count.
     """
 
-    def __init__(self, snapshot: Callable[[], CoreStatus], *, is_expected: bool) -> None:
+    def __init__(
+        self, snapshot: Callable[[], CoreStatus], *, is_expected: bool, knows_swarm: bool
+    ) -> None:
+        self._knows_swarm = knows_swarm
         self._snapshot = snapshot
         self._is_awaited = is_expected and not _has_training(snapshot())
         self._has_warned = False
@@ -51,7 +55,7 @@ class FirstModel:
                 self._is_awaited = False
             elif self._is_on_its_way(core):
                 await asyncio.sleep(POLL_INTERVAL_S)
-            elif _has_training(core):  # Its own steps.
+            elif _has_training(core) and not self._knows_swarm:
                 self._is_awaited = False
             else:
                 if not self._has_warned:

@@ -254,7 +254,11 @@ class Node:
     def _start_learning(self, parts: Components) -> None:
         driver = self._driver
         self._version = parts.jobs.progress.version
-        self._first_model = FirstModel(driver.snapshot, is_expected=self._entry.may_be_stale)
+        self._first_model = FirstModel(
+            lambda: self._running.core.status(time.monotonic()),
+            is_expected=self._entry.may_be_stale,
+            knows_swarm=bool(self.config.join) or not parts.access.roster.is_open,
+        )
         if self._entry.has_final_model:
             parts.jobs.checkpoints.keep_last()
         self._evaluations = EvaluationExchange(
@@ -492,7 +496,8 @@ class Node:
         has_changed = pace.partners != self._pace.partners
         if has_changed and pace.plan and not pace.has_stopped and self._parts is not None:
             self._parts.jobs.checkpoints.request()
-        if has_changed or (pace.kind, pace.is_frozen) != (self._pace.kind, self._pace.is_frozen):
+        has_ended = pace.has_ended_for_all and not self._pace.has_ended_for_all
+        if has_changed or has_ended or pace.kind is not self._pace.kind:
             self._driver.spawn(self._entry.record_pace(pace))
         self._pace = pace
 

@@ -35,6 +35,7 @@ LOCK_FILE = "lock"
 LOG_FILE = "node.log"  # The log of a training loop's node.
 SOCKET_FILE = "control.sock"
 BUDGET_FILE = "privacy.txt"  # The noisy steps that a differentially private node has ever taken.
+BAN_FILE = "banned"  # The id of a swarm whose creator has told this member that it is banned.
 RUNS = "runs"  # Holds one directory per run, with the following files.
 INITIAL_WEIGHTS_FILE = "initial.safetensors"  # They never change once the run has begun.
 METADATA_FILE = "metadata.safetensors"  # Their header, which a task needs to build its model.

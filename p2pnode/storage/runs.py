@@ -63,6 +63,7 @@ class RunEnd(StrEnum):
     NONE = auto()  # It goes on, or was interrupted.
     LEFT = auto()  # This member has closed it, and the others may train on.
     AGREED = auto()  # It has ended for all, but this member has yet to save the final model.
+    FORGONE = auto()  # It has ended for all, and this member has closed it without that model.
     FINAL = auto()  # It has ended for all, and this member has the final model.
 
 
@@ -118,12 +119,17 @@ class Run:
     @property
     def is_finished(self) -> bool:
         """True if this member has ended it regularly, and False after an interruption."""
-        return self.end in (RunEnd.LEFT, RunEnd.FINAL)
+        return self.end in (RunEnd.LEFT, RunEnd.FORGONE, RunEnd.FINAL)
+
+    @property
+    def has_ended_for_all(self) -> bool:
+        """True if this member knows that nobody trains on in it."""
+        return self.end not in (RunEnd.NONE, RunEnd.LEFT)
 
     @property
     def is_over(self) -> bool:
         """True if this member has finished it for good. One can return to an open-ended run."""
-        return self.end is RunEnd.FINAL or (self.is_finished and self.kind is RunKind.PLANNED)
+        return self.is_finished and (self.has_ended_for_all or self.kind is RunKind.PLANNED)
 
     @property
     def is_closed(self) -> bool:
@@ -227,9 +233,12 @@ def mark_finished(
 
     `final_members` are those of the final model, or None if this member has not stayed for that.
     """
-    end = RunEnd.LEFT if final_members is None else RunEnd.FINAL
+    run = read_run(run.directory)
+    end = RunEnd.FINAL
+    if final_members is None:
+        end = RunEnd.FORGONE if run.has_ended_for_all else RunEnd.LEFT
     has_missing = any(member.is_missing for member in final_members or ())
-    save_run(replace(read_run(run.directory), end=end, final_steps=steps, has_missing=has_missing))
+    save_run(replace(run, end=end, final_steps=steps, has_missing=has_missing))
 
 
 def read_rollback(run: Run) -> RollbackOrder:

@@ -69,6 +69,11 @@ class Pace:
         return self.phase in (Phase.FROZEN, Phase.OVER)
 
     @property
+    def has_ended_for_all(self) -> bool:
+        """True if a quorum has agreed on the end, or the creator has ordered it."""
+        return self.is_frozen or (self.has_end and self.kind is RunKind.OPEN_ENDED)
+
+    @property
     def has_run_ended(self) -> bool:
         """True if this node's further steps in a planned run don't count."""
         return self.phase is Phase.OVERRUN or self.has_missed_end

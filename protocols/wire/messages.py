@@ -222,7 +222,7 @@ class RunNotice(Message):
         member: The sender's own name, if it shares that.
         takes_any: True if the sender would join a run of any name.
         left: The latest runs that the sender will not enter again. They may go on without it.
-        ended: Those of them that have ended for all, and whose final model it has.
+        ended: Those of them that it has seen end for all members.
         rollback: The order with which the run began, if any.
         kind: That of the run. While choosing, the kind that the sender needs.
         is_shared: While choosing, True if the sender has met other members in `run`.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -75,7 +76,8 @@ from p2pnode.protocols.wire.quoting import quote
 from p2pnode.status.alerts import Alert, AlertCode
 from p2pnode.status.node import NodeState, RefusalKind
 from p2pnode.status.progress import SwarmProgress, collect_progress
-from p2pnode.storage.directory import LOG_FILE
+from p2pnode.storage.directory import BAN_FILE, LOG_FILE
+from p2pnode.storage.durable import write_atomically
 from p2pnode.storage.runs import RunState
 
 BAN_DOUBT_S = 30.0  # For a link to a member that knows of no ban.
@@ -107,6 +109,7 @@ class LoopNode(Node):
         self._gathered: asyncio.Future[GradientsGathered] | None = None
         self._setup_checked = asyncio.Event()
         self._linked_at = time.monotonic()  # When it last had a peer.
+        self._refused_since = math.inf  # By the creator, since then.
         self._expects_peers = False  # `join` reports its own waits.
         self._request = RunRequest(
             continue_finished=start.continue_finished,
@@ -247,13 +250,32 @@ class LoopNode(Node):
         roster = self._running.access.roster
         if self._driver.snapshot().active_count or roster.creator == self._running.identity.peer:
             self._linked_at = time.monotonic()
+            self._refused_since = math.inf
             return
         for peer, refusal in self._driver.refusals.items():
-            if _proves_ban(refusal, by_creator=peer == roster.creator, linked_at=self._linked_at):
+            if self._proves_ban(refusal, by_creator=peer == roster.creator):
                 line = f"this member is banned from the swarm, and {refusal.name} has refused it"
+                if refusal.kind is RefusalKind.BANNED and peer == roster.creator:
+                    with suppress(OSError):  # The next start then takes longer to find out.
+                        write_atomically(self.config.data_dir / BAN_FILE, roster.swarm_id)
                 self._send(Banned(with_hints(line, *refusal.hints)))
                 self._stop()
                 return
+
+    def _proves_ban(self, refusal: RefusedLink, *, by_creator: bool) -> bool:
+        """Judge a refusal of a node that has no peer."""
+        linked_at = self._linked_at
+        if refusal.kind is RefusalKind.NOT_ADMITTED and by_creator and refusal.at > linked_at:
+            # After a restart, that is all that a banned node learns. The creator knows all members,
+            # but one that stops during the handshake seems to refuse too, once.
+            self._refused_since = min(self._refused_since, refusal.at)
+            return refusal.at > self._refused_since + BAN_DOUBT_S
+        if refusal.kind is not RefusalKind.BANNED:
+            return False
+        if by_creator:
+            return True
+        # Any member can claim a ban, so no other must have worked with this node since.
+        return refusal.at > linked_at - BAN_DOUBT_S and time.monotonic() > linked_at + BAN_DOUBT_S
 
     def _progress(self) -> SwarmProgress:
         parts = self._parts
@@ -333,17 +355,3 @@ class LoopNode(Node):
     def _start_learning(self, parts: Components) -> None:
         super()._start_learning(parts)
         self._hold(is_held=True)  # Until the model is up to date.
-
-
-def _proves_ban(refusal: RefusedLink, *, by_creator: bool, linked_at: float) -> bool:
-    """Judge a refusal of a node that has had no peer since `linked_at`."""
-    if refusal.kind is RefusalKind.NOT_ADMITTED:
-        # After a restart, that is all that a banned node learns. The creator knows all members, but
-        # one that stops during the handshake seems to refuse too.
-        return by_creator and refusal.at > linked_at + BAN_DOUBT_S
-    if refusal.kind is not RefusalKind.BANNED:
-        return False
-    if by_creator:
-        return True
-    # Any member can claim a ban, so no other must have worked with this node since.
-    return refusal.at > linked_at - BAN_DOUBT_S and time.monotonic() > linked_at + BAN_DOUBT_S

@@ -83,6 +83,7 @@ from p2pnode.status.measurements import NodeInfo
 from p2pnode.status.network import AccessState
 from p2pnode.status.reach import describe_limit, list_endpoints
 from p2pnode.storage.blobs import Blobs
+from p2pnode.storage.directory import BAN_FILE
 from p2pnode.storage.runs import BLOBS, Run, RunState
 from p2pnode.storage.store import Store
 
@@ -162,6 +163,7 @@ class NodeBuilder:
         previous_keyring = key_file.load(disk.store.directory)
         access = self._join_swarm(disk)
         try:
+            self._check_not_banned(access.roster.swarm_id)
             mode = access.swarm_mode
             if self._config.base_mode == mode:
                 mode = self._config.mode  # Maybe the user's own, which the swarm does not record.
@@ -185,6 +187,16 @@ class NodeBuilder:
                     subject="task",
                 ) from None
             raise
+
+    def _check_not_banned(self, swarm_id: bytes) -> None:
+        """A short script would end before any member has refused it again."""
+        path = self._config.data_dir / BAN_FILE
+        if path.exists() and path.read_bytes() == swarm_id:
+            raise ConfigError(
+                "this member is banned from the swarm",
+                "ask for a new invitation, and join from a new data directory",
+                code=ErrorCode.JOIN_REFUSED,
+            )
 
     def _may_lack_task(self, error: ConfigError) -> bool:
         """The default task stands in for a missing argument."""

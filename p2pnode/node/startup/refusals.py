@@ -62,7 +62,7 @@ def other_kind(plan: int, *, is_script: bool) -> ConfigError:
         line = "the run is open-ended, so its members have no number of steps"
         hint = "pass steps=math.inf" if is_script else "leave out --steps"
     else:
-        line = "the run is planned, so this member needs a number of steps too"
+        line = "the run is planned, so this member needs a finite number of steps too"
         hint = "pass it as steps=" if is_script else "pass it with --steps"
     option = "run=" if is_script else "--run"
     return ConfigError(

@@ -681,7 +681,7 @@ class RunEntry:
             self._announce(replace(self.notice, kind=pace.kind))
         async with self._record_lock:
             partners = tuple(sorted({*self.run.partners, *pace.partners}))
-            end = RunEnd.AGREED if pace.is_frozen else self.run.end
+            end = RunEnd.AGREED if pace.has_ended_for_all else self.run.end
             run = replace(self.run, kind=pace.kind, partners=partners, end=end)
             if run != self.run and not self.has_final_model:
                 await self._disk.retry_until_written(partial(self._save, run))

@@ -233,7 +233,7 @@ class _Start:
             name=stated.name if run is None else run.name,
             takes_any=stated.takes_any,
             left=tuple(each.id for each in left),
-            ended=tuple(each.id for each in left if each.end is RunEnd.FINAL),
+            ended=tuple(each.id for each in left if each.has_ended_for_all),
             kind=stated.kind,
             starts_over=stated.starts_over,
             trains=stated.trains,
@@ -333,6 +333,8 @@ class _Start:
             return self._follow_ahead(run, ahead, reported)
         if self._attempt and (decision := self._start_over(self._attempt, visitors, reported)):
             return decision
+        if self._is_deserted(visitors, reported):
+            return self._move_on(visitors, reported)
         return self._choose(self.notice, self._without_leavers(visitors, reported), reported)
 
     def _possible_partners(self, reported: Reported) -> list[Visitor]:
@@ -350,6 +352,25 @@ class _Start:
             if is_here and not is_replaced:
                 partners.append(replace(visitor, notice=other))
         return partners
+
+    def _is_deserted(self, visitors: Sequence[Visitor], reported: Reported) -> bool:
+        """Return True if all others have left a run that this member's user has not identified."""
+        own = self.notice
+        stated = self._stated
+        if self.previous is None or not own.is_shared or own.name or stated.has_checkpoint:
+            return False
+        members = set(reported.roster.members) - {reported.me}
+        partners = members.intersection(self.previous.partners or members)
+        leavers = {each.peer for each in visitors if own.run in each.notice.left}
+        return bool(partners) and partners <= leavers and stated.may_begin
+
+    def _move_on(self, visitors: Sequence[Visitor], reported: Reported) -> Decision:
+        """Those that are still choosing expect a member with an interrupted run to lead."""
+        entered = [each for each in visitors if each.notice.stage is not RunStage.CHOOSING]
+        unbound = replace(self.notice, run=b"", is_shared=False)
+        if any(may_meet(unbound, each) for each in entered):
+            return self._choose(unbound, entered, reported)
+        return Begin() if reported.has_heard_all else Wait.REPORTS
 
     def _without_leavers(self, visitors: Sequence[Visitor], reported: Reported) -> list[Visitor]:
         """Leave out those that have left this member's run, unless it must follow them."""

@@ -10,7 +10,7 @@ RUN_S = 90  # The slowest member's own time in a planned run, and the length of 
 PATIENCE_S = 20.0
 WORKLOAD_SEEDS = 3  # Few, so that many plans share a run without faults.
 FAULT_START_S = (10, 40)
-SETTLED_S = 10  # Until then, a slow member may still be in the rounds that set its peak.
+SETTLED_S = 50  # Until then, a member may be in its first ten rounds, which always pass.
 FAULT_S = (3, 40)  # Some are shorter than the patience, and some are longer.
 
 
@@ -53,7 +53,8 @@ class Workload:
     data: Data
     run: Run
     seed: int
-    uses_sgd: bool = False  # Adam's strides hardly depend on the data.
+    # Member 0 is then the fastest, and all use SGD, because Adam's strides hardly depend on data.
+    has_sensor: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,9 +101,10 @@ def draw(seed: int) -> Plan:
     last = workload.size - 1
     # A generator of its own keeps the other plans of the seeds in `test_campaign.py`.
     if workload.run is not Run.PLANNED and random.Random(f"sensor {seed}").random() < 1 / 3:
-        fault = _draw_fault(rng, Kind.BROKEN_SENSOR, last)
-        fault = replace(fault, start=fault.start + SETTLED_S, end=fault.end + SETTLED_S)
-        devices = replace(workload, run=Run.OPEN_ENDED, uses_sgd=True)
+        start = SETTLED_S + rng.randrange(10)
+        end = start + rng.randint(3, 15)
+        fault = Fault(kind=Kind.BROKEN_SENSOR, member=0, start=start, end=end)
+        devices = replace(workload, run=Run.OPEN_ENDED, has_sensor=True)
         return Plan(workload=devices, faults=(fault,))
     if workload.run is Run.DEVICES:
         stream = Fault(kind=Kind.STREAM, member=workload.size, start=RUN_S, end=RUN_S)

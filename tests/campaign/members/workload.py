@@ -51,6 +51,8 @@ def sites_of(workload: Workload) -> list[Site]:
     rng = random.Random(workload.seed)
     sizes = [rng.choice(SIZES) for _ in range(workload.size)]
     slowness = [rng.choice(SLOWNESS) for _ in range(workload.size)]
+    if workload.has_sensor:
+        slowness[0] = min(SLOWNESS)
     plans = [LONGEST_PLAN * size // max(sizes) for size in sizes]
     unit_s = RUN_S / max(plan * each for plan, each in zip(plans, slowness, strict=True))
     sites = [
@@ -103,7 +105,7 @@ def make_task(workload: Workload, number: int) -> Task:
         train_data=(inputs[VALIDATION_SAMPLES:], labels[VALIDATION_SAMPLES:]),
         test_data=(inputs[:VALIDATION_SAMPLES], labels[:VALIDATION_SAMPLES]),
         loss=nn.CrossEntropyLoss(),
-        optimizer=partial(SGD, lr=0.05) if workload.uses_sgd else partial(Adam, lr=0.003),
+        optimizer=partial(SGD, lr=0.05) if workload.has_sensor else partial(Adam, lr=0.003),
         batch_size=32,
         eval_batch_size=TEST_SAMPLES,
     )

@@ -107,6 +107,6 @@ def _made_possible(faults: tuple[Fault, ...]) -> tuple[Fault, ...]:
     """Keep to what needs no person, such as one who serves the final model or passes on keys."""
     for fault in faults:
         if fault.kind in (Kind.CORRECTION, Kind.NEW_MACHINE, Kind.OTHER_KIND, Kind.LEAVES):
-            position = min(0.9, max(0.3, fault.position))
+            position = min(0.7 if fault.kind is Kind.LEAVES else 0.9, max(0.3, fault.position))
             return (replace(fault, member=max(1, fault.member), position=position),)
     return faults

@@ -36,6 +36,7 @@ SLOW_BYTES_PER_S = 2000.0
 RUN_S_MAX = 10 * RUN_S
 MODEL_FILE = "model.safetensors"
 CHECKPOINT_FILE = "checkpoint.pt"
+SAVE_S = 3  # If all lose power sooner after a member has left, they wait for it until `proceed`.
 
 
 class Trial:
@@ -211,6 +212,7 @@ class Trial:
             case Kind.LEAVES:
                 others = [each for each in lab.machines if each is not machine]
                 machine.start()  # It waits for partners in a new run.
+                await asyncio.sleep(SAVE_S)
                 await _reboot(others, fault)
                 await lab.until(lambda: not any(each.latest.is_running for each in others))
                 machine.kill()

@@ -423,30 +423,62 @@ def test_an_epoch_ends_with_its_last_step(
     assert "local weights" not in capsys.readouterr().err
 
 
-def test_a_loop_may_call_its_optimizer_after_the_swarm(ann: Site, bob: Site) -> None:
+@pytest.mark.parametrize("period", [1, 4])
+def test_a_loop_may_call_its_optimizer_after_the_swarm(ann: Site, bob: Site, period: int) -> None:
     def script(site: Site) -> str:
         join_for_epochs(site)
         model = site.swarm.model
         optimizer = site.make_optimizer()
-        for inputs, labels in site.swarm.epoch(loader_of(site)):
-            optimizer.zero_grad()
+        loader = loader_of(site)
+        for index, (inputs, labels) in enumerate(site.swarm.epoch(loader), 1):
             cross_entropy(model(inputs), labels).backward()
             site.swarm.step()
-            optimizer.step()
+            if index % period == 0 or index == len(loader):
+                optimizer.step()
+                optimizer.zero_grad()
         return digest_of(model)
 
     assert len(set(at_once(partial(script, ann), partial(script, bob)))) == 1
 
 
+def test_a_mean_in_the_last_batch_comes_before_the_end_of_the_epoch(ann: Site, bob: Site) -> None:
+    def script(site: Site) -> list[float]:
+        loader = loader_of(ann)
+        site.join(2 * len(loader), min_members=2)
+        means = []
+        with site.swarm as swarm:
+            for batches in (islice(loader, len(loader)) if site is bob else loader, loader):
+                for batch in swarm.epoch(batches):
+                    train_on(site, [batch])
+                    if swarm.steps % len(loader) == 0:
+                        means.append(swarm.mean(1.0 if site is ann else 3.0))
+        return means
+
+    assert list(at_once(partial(script, ann), partial(script, bob))) == [[2.0, 2.0]] * 2
+
+
+def test_a_loop_whose_epoch_cannot_end_is_warned(ann: Site, capsys: Captured) -> None:
+    loader = loader_of(ann)
+    swarm = ann.join(math.inf)
+    batches = iter(swarm.epoch(loader))
+    train_on(ann, (next(batches) for _ in range(len(loader) - 1)))
+    next(batches)  # Its gradient is only accumulated.
+    swarm.model.state_dict()
+    assert "has not asked for a batch after the last" in capsys.readouterr().err
+
+
 def test_the_last_batch_may_have_more_steps_than_any_before(ann: Site, bob: Site) -> None:
-    def script(site: Site) -> None:
+    def script(site: Site) -> list[str]:
         loader = loader_of(ann)
         length = len(loader)
         site.join(EPOCHS * (length + 1), min_members=2)
+        digests = []
         with site.swarm as swarm:
             for _ in range(EPOCHS):
                 for index, batch in enumerate(swarm.epoch(loader), 1):
                     train_on(site, [batch] * (2 if index == length else 1))
+                digests.append(digest_of(swarm.model))
+        return digests
 
-    at_once(partial(script, ann), partial(script, bob))
-    one_outcome(ann, bob)
+    first, second = at_once(partial(script, ann), partial(script, bob))
+    assert first == second

@@ -679,8 +679,7 @@ def test_a_banned_script_ends_with_an_error(ann: Site, bob: Site, steps: float) 
             bob.train(PLAN - STOP, step_s=2.0)
 
     def start_again() -> None:
-        bob.join(steps, resume_step="run", timeout_s=None)
-        go_on()
+        bob.join(steps, resume_step="run")
 
     for script in (go_on, start_again):
         with raises(ErrorCode.JOIN_REFUSED) as raised:

@@ -331,6 +331,23 @@ async def test_a_node_without_samples_receives_running_statistics(make: Make) ->
                     break
 
 
+async def test_a_restarted_node_serves_the_pooled_statistics_at_once(make: Make) -> None:
+    settings = {"mode": "sparse", "task": batch_norm_task}
+    async with make("a", **settings) as first, make("b", **settings) as second:
+        await second.join(first.addresses[0])
+        for node in (first, second):
+            feed(node, 200)
+        for node in (first, second):
+            await until_state(node, TrainerState.IDLE)
+        await second.stop()
+        async with asyncio.timeout(COME_S):  # Only pooled statistics count no batches.
+            async for weights in first.weight_updates():
+                if not weights["0.num_batches_tracked"]:
+                    break
+    async with make("a", **settings) as restarted:
+        assert (await restarted.weights())["0.num_batches_tracked"] == 0
+
+
 async def test_idle_node_rewrites_neither_contacts_nor_history(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -41,3 +41,15 @@ def test_losing_all_peers_ends_no_series_of_drops() -> None:
     limit.record_dropped(30.0, 10)
     assert not limit.allows(30.0, [])
     assert trained().allows(30.0, [])
+
+
+def test_a_long_round_after_a_restart_does_not_end_a_series_of_drops() -> None:
+    limit = StrideLimit()
+    for _ in range(20):
+        limit.record_accepted(limit.stride_of(1.0, 10), 10)
+    peers = [limit.stated]
+    limit.record_dropped(limit.stride_of(20.0, 10), 10)
+    restarted = StrideLimit()
+    restarted.load_state_dict(limit.state_dict())
+    assert not restarted.allows(restarted.stride_of(20.0, 1000), peers)
+    assert restarted.allows(restarted.stride_of(1.0, 10), peers)

@@ -163,7 +163,7 @@ TABLE = {
     "interrupted | only to evaluate | have started over": lambda: [
         (start(RUN, ahead(BOB), plan=0, trains=False), Join(ahead(BOB), abandoned=RUN))
     ],
-    "interrupted, without a name | without a checkpoint | have seen it end for all": lambda: [
+    "interrupted, without a name | without a checkpoint | have all left, or seen it end": lambda: [
         (start(RUN, MOVED_ON), Join(MOVED_ON)),
         (start(RUN, MOVED_ON, resume_step=40), Resume(RUN)),
     ],
@@ -194,6 +194,19 @@ TABLE = {
 )
 def test_nobody_follows_a_member_that_has_only_left(run: Run, leaver: Visitor) -> None:
     assert start(run, leaver, plan=run.plan, resume_step="run") == Resume(run)
+
+
+def test_a_member_moves_on_once_all_its_partners_have_left() -> None:
+    pair = replace(RUN, partners=(identity(BOB).peer,))
+    gone = training(BOB, NEW, left=(OLD,))
+    assert start(pair, gone, resume_step="run") == Join(gone)
+    assert start(pair, choosing(BOB, b"", left=(OLD,)), resume_step="run") == Begin()
+    assert start(pair, gone, resume_step=40) == Resume(pair)
+
+
+def test_nobody_returns_to_an_open_ended_run_that_its_creator_has_ended() -> None:
+    forgone = replace(OPEN_ENDED, end=RunEnd.FORGONE)
+    assert start(forgone, plan=0, min_members=1, continue_finished=True) == Begin(continued=forgone)
 
 
 def test_a_run_keeps_its_kind_once_it_is_shared() -> None:
