@@ -70,7 +70,8 @@ async def write() -> None:
                     await other.join(node.addresses[0])
                     await until(partial(_has_learned_from_peer, node))
             facts = {key: getattr(node.status(), key) for key in KEPT}
-            shutil.copytree(directory, CURRENT / mode, ignore=shutil.ignore_patterns("lock"))
+            ignored = shutil.ignore_patterns("lock", ".gitignore")  # That would hide the keys.
+            shutil.copytree(directory, CURRENT / mode, ignore=ignored)
             (CURRENT / mode / FACTS).write_text(json.dumps(facts, indent=1) + "\n", "utf-8")
 
 

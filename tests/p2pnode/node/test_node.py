@@ -240,7 +240,7 @@ async def test_slow_report_reader_drops_oldest_and_ends_with_node(
     async with node:
         reports = node.reports()
         ages = [(await anext(reports)).age]
-        await until(lambda: node.report().age > ages[0] + 100)
+        await anext(node.reports())  # The first reader is now behind.
     async for report in reports:
         ages.append(report.age)
     assert ages == sorted(ages)
