@@ -14,7 +14,7 @@ A user's mode need not handle pauses; see `pausing`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
@@ -48,6 +48,7 @@ class ModeContext:
         now: The time at which the core was created.
         start: Identifies this start. As far as the node knows, earlier starts had lower numbers.
         model: The local model. The mode that trains it keeps this up to date.
+        has_contacts: Returns True if the node knows of a member that it could dial.
     """
 
     identity: Identity
@@ -65,6 +66,7 @@ class ModeContext:
     transfers: Transfers
     server: BlobServer
     refs: BlobRefs
+    has_contacts: Callable[[], bool]
 
 
 class ModeSettings(Protocol):

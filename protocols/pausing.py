@@ -2,22 +2,29 @@
 
 Whenever the node must not train, the mode's `TrainModel` jobs wait here. To the mode, a pause looks
 like a slow round. That covers `p2pnode pause`, idling, a spent privacy budget and a run's end.
+
+A member that has completed its plan must not hold up the others, so its rounds take no steps.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
-from p2pnode.protocols.api.effects import TrainModel
+from p2pnode.protocols.api.effects import Effect, TrainModel
 from p2pnode.protocols.api.events import Event, ModelTrained, Pause
 from p2pnode.protocols.api.links import Link
+from p2pnode.protocols.api.model_state import NO_LEDGER
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.waking import WakeRule
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Message, SignedOffer
+
+EMPTY_ROUND_S = 0.5
 
 
 class PausableMode(LearningMode):
@@ -31,10 +38,16 @@ class PausableMode(LearningMode):
         self._context = context
         self._wake_rule = WakeRule(context)
         self._waiting: list[TrainModel] = []
+        self._answered_at = context.now
+        context.model.ledger = NO_LEDGER  # Any model is ready for the end.
+
+    @property
+    def _steps_left(self) -> float:
+        return self._wake_rule.steps_left(self._context.model.steps)
 
     @property
     def _may_train(self) -> bool:
-        if self._wake_rule.is_stopped or self._context.model.is_held:
+        if self._context.model.is_held or not self._steps_left:
             return False
         return self._wake_rule.may_train
 
@@ -47,20 +60,37 @@ class PausableMode(LearningMode):
         finally:
             added = turn.effects[first:]
             if self._may_train:
-                turn.effects[first:] = [*self._waiting, *added]
+                turn.effects[first:] = map(self._within_plan, [*self._waiting, *added])
                 self._waiting.clear()
             else:
                 self._waiting += [each for each in added if isinstance(each, TrainModel)]
                 turn.effects[first:] = [each for each in added if not isinstance(each, TrainModel)]
 
+    def _within_plan(self, effect: Effect) -> Effect:
+        if not isinstance(effect, TrainModel):
+            return effect
+        left = self._steps_left
+        return replace(effect, steps=int(min(effect.steps, left)), steps_max=left)
+
     @property
     def deadline(self) -> float:
         if self._waiting and self._may_train:  # A peer's record has woken this member.
             return self._context.now
-        return self._mode.deadline
+        return min(self._mode.deadline, self._empty_round_at)
+
+    @property
+    def _empty_round_at(self) -> float:
+        model = self._context.model
+        is_done = 0 < model.pace.plan <= model.steps and not model.pace.have_all_stopped
+        return self._answered_at + EMPTY_ROUND_S if self._waiting and is_done else math.inf
 
     def tick(self, turn: Turn) -> None:
         with self._holding_jobs(turn):
+            if turn.now >= self._empty_round_at:
+                self._answered_at = turn.now
+                self._waiting.pop()
+                model = self._context.model
+                self._mode.on_event(ModelTrained(model.digest, model.size, 0, 0.0), turn)
             self._mode.tick(turn)
 
     def peer_active(self, link: Link, turn: Turn) -> None:

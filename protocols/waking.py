@@ -69,8 +69,14 @@ class WakeRule:
 
     @property
     def is_stopped(self) -> bool:
-        """True if the user has paused this member, or its run has ended."""
-        return self.pause is PauseReason.USER or self._model.pace.has_stopped
+        """True if the model must not change. The end of a run overrides the user's pause."""
+        pace = self._model.pace
+        return pace.is_frozen or (self.pause is PauseReason.USER and not pace.have_all_stopped)
+
+    def steps_left(self, steps: int) -> float:
+        """Return how many steps the run allows after this many, in a mode without a ledger."""
+        pace = self._model.pace
+        return 0 if pace.has_stopped else max(0, pace.steps_max - steps)
 
     @property
     def may_train(self) -> bool:

@@ -48,6 +48,7 @@ from p2pnode.user_code.loading import load_function
 
 OVERLAY_SAMPLE_S = 1.0  # Interval at which a healing overlay's components are counted.
 FRAMING_BYTES = 30  # Per frame on a real link: 18 for Noise (length and tag), 12 for Yamux.
+PLAN_CHECK_S = 0.5  # About the delay of a progress record.
 SLICES = 200  # Progress is reported this many times in a run.
 # Allocations between garbage collections. In practice, this disables them.
 GC_THRESHOLD = 1_000_000
@@ -114,7 +115,9 @@ class Simulation:
         self.nemesis.plan()
         if scenario.faults:
             load_function("faults", scenario.faults)(FaultPlan(self.environment, swarm))
-        world.at(swarm.quiet_at, swarm.pause)
+        world.at(swarm.quiet_at, swarm.stop_training)
+        if scenario.is_planned and not scenario.with_ledger:
+            self.every(PLAN_CHECK_S, swarm.follow_plans)
         self.every(scenario.evaluate_s, self._evaluate)
         self.every(OVERLAY_SAMPLE_S, self._sample_overlay)
 

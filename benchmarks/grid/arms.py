@@ -178,5 +178,5 @@ def _train_until(simulation: Simulation, steps: int) -> None:
         if world.now > simulation.scenario.seconds:
             raise RuntimeError("the first daemon has not taken its steps in time")
         world.run(world.now + STEP_S)
-    simulation.swarm.pause()
+    simulation.swarm.stop_training()
     world.run(world.now + QUIET_S)

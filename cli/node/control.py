@@ -328,24 +328,27 @@ def finish(
     """End an open-ended run for all members.
 
     Only the swarm's creator can do this. Daemons then exit, and `p2pnode export` writes the model,
-    which is the same for all in sparse and scalars mode. Waits until this node has it. A member
+    which is the same for all, or in models mode nearly so. Waits until this node has it. A member
     that is offline gets the end from any member that it meets later.
     """
     from p2pnode.notices import printable
     from p2pnode.protocols.wire.quoting import list_names
-    from p2pnode.status.progress import MODELS_DIFFER
     from p2pnode.storage.runs import RunEnd, read_runs
 
     directory = node_directory(data_dir, config)
     answer = _ask_when_ready(directory, {"do": "finish", "force": force})
     try:
+        shown = 0
         while not answer["finished"]:
+            if (left := answer.get("merges_left", 0)) not in (0, shown) and not as_json:
+                shown = left
+                typer.echo(f"merging: at most {counted(left, 'merge')} left", err=True)
             time.sleep(RETRY_INTERVAL_S)
             answer = _ask_when_ready(directory, {"do": "finish", "force": True})
     except (NotRunning, ControlError):  # A daemon exits at the end.
         if read_runs(directory)[-1].end is not RunEnd.FINAL:
             raise
-    ending = " with one model" if answer["is_one_model"] else f"; {MODELS_DIFFER}"
+    ending = f"; {answer['agreement']}" if "agreement" in answer else " with one model"
     message = f"the run has ended{ending}"
     if answer["absent"]:
         absent = printable(list_names(answer["absent"]))

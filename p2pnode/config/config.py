@@ -276,8 +276,9 @@ class Config(LearningSettings):
     )
     steps: int = setting(
         0,
-        "This member's number of steps in a planned run, in which all members keep pace, and stop "
-        "with the same model. 0: the run is open-ended. Only for sparse mode.",
+        "This member's number of steps in a planned run, which all members end together. In sparse "
+        "mode they keep pace, and in modest mode this counts the shared model's steps. 0: the run "
+        "is open-ended. Not for scalars mode.",
         low=0,
         high=STEPS_MAX,
     )
@@ -463,7 +464,7 @@ class Config(LearningSettings):
     @property
     def _mode_specific_fields(self) -> dict[str, tuple[str, ...]]:
         """The changed fields that only some modes use, each with those modes."""
-        planned = {"steps": (LOOP_MODE,)} if self.steps else {}
+        planned = {"steps": (LOOP_MODE, *MERGING_MODES)} if self.steps else {}
         return planned | {
             name: modes_using(name) for name in self._changed_fields if modes_using(name)
         }
@@ -487,7 +488,7 @@ class Config(LearningSettings):
                 return "without public_network"
             case "alpha" if self.shard_count == 1:
                 return "while shard_count is 1"
-            case "steps" if self.base_mode not in (AUTO, LOOP_MODE):
+            case "steps" if self.base_mode not in (AUTO, LOOP_MODE, *MERGING_MODES):
                 return f"in mode '{self.mode}'"
             case "steps" if self.evaluate_only and self.task != CUSTOM_LOOP:
                 return "with evaluate_only"

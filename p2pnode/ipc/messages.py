@@ -21,6 +21,7 @@ from p2pnode.protocols.api.jobs import (
     Fingerprint,
     Inspect,
     Merge,
+    PooledStatistics,
     PrivacySpent,
     Request,
     SaveSum,
@@ -255,6 +256,13 @@ class ReadWeights(Request[bytes]):
     """Return all tensors of the shared model as safetensors. This may fail with ConfigError."""
 
 
+@dataclass(frozen=True, slots=True)
+class UseStatistics(Request[None]):
+    """Serve the model with these running statistics, in a mode without a ledger."""
+
+    statistics: PooledStatistics
+
+
 ARRAY_KEY = "array"
 
 
@@ -352,6 +360,7 @@ REQUESTS: tuple[type[Request[Any]], ...] = (
     WriteCheckpoint,
     SaveModel,
     ReadWeights,
+    UseStatistics,
     Predict,
     ReadSamples,
     TakeSteps,

@@ -18,11 +18,12 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from p2pnode.ipc.messages import TrainerSettings
+from p2pnode.ipc.messages import TrainerSettings, UseStatistics
 from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.learner import Learner
+from p2pnode.learning.running_statistics import RunningStatistics, saved_statistics
 from p2pnode.protocols.api.jobs import Merge, Merged, ModelTrained, Request, TrainModel
 from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.encoding.tensors import Model, State
@@ -47,11 +48,13 @@ class MergeHost(ModelHost, Protocol):
         offered: The model that peers can fetch.
         published_steps: The number of local steps that this model has seen.
         is_private: Whether training has a privacy budget.
+        statistics: The running statistics that members pool.
     """
 
     offered: OfferedModel
     published_steps: int
     is_private: bool
+    statistics: RunningStatistics
 
     def learn(self, steps: int, age: int) -> tuple[State | None, float]:
         """Take a round's steps. Return the weights, or None if they failed, and the mean loss."""
@@ -64,6 +67,9 @@ class MergeHost(ModelHost, Protocol):
 
     def unshared_state(self) -> State:
         """Return copies of the trained parameters and buffers that peers do not receive."""
+
+    def measured_statistics(self) -> bytes:
+        """Return the running statistics of a merged model on local data, if there are any."""
 
     def untrained_loss(self) -> float:
         """Return the loss of the initial weights, or NaN if it is unknown."""
@@ -89,6 +95,7 @@ class ModelsLearner(Learner):
     ) -> None:
         schema = host.offered.schema
         self.digest = with_encoding(schema.digest, host.offered.encoding.name)
+        self.channels = host.statistics.channels
         rule = load_rule(settings.merge)
         try_rule(settings.merge, schema, host.offered.reader())
         self._rule = (
@@ -116,6 +123,8 @@ class ModelsLearner(Learner):
                 return self.train(steps, age)
             case Merge():
                 return self.merge(request)
+            case UseStatistics(statistics):
+                return self._host.statistics.receive(statistics)
         raise AssertionError(f"unexpected request {type(request).__name__}")
 
     def train(self, steps: int, age: int) -> ModelTrained:
@@ -189,20 +198,27 @@ class ModelsLearner(Learner):
             harmful=tuple(digests[index] for index in result.harmful),
             leaves=offered.tree.levels[0],
             write_error=write_error,
+            distance=result.distance,
+            statistics=self._host.measured_statistics() if result.kept else b"",
         )
 
     def shared_weights(self) -> State | None:
-        """Return the last merged model if exactly one round has followed it."""
+        """Return the last merged model if exactly one round has followed it.
+
+        Training and merges use this node's own running statistics, but it serves the pooled ones.
+        """
         read_merged = self.merger.last
-        return None if read_merged is None else {**read_merged(), **self._unshared_at_merge}
+        merged = {} if read_merged is None else {**read_merged(), **self._unshared_at_merge}
+        return merged | self._host.statistics.pooled_buffers() or None
 
     def save_state(self, tensors: Tensors) -> dict[str, Json]:
-        return {MERGER_STATE_KEY: self.merger.state_dict()}
+        return {MERGER_STATE_KEY: self.merger.state_dict(), **self._host.statistics.save(tensors)}
 
     def load_state(self, file: CheckpointFile) -> None:
-        """Restore the merge checks."""
+        """Restore the merge checks and the pooled statistics."""
         if state := file.state.get(MERGER_STATE_KEY):
             self.merger.load_state_dict(state)
+        self._host.statistics.receive(saved_statistics(file))
 
 
 class HeartbeatModel(Mapping[str, Tensor]):

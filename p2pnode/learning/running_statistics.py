@@ -18,6 +18,8 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.files.checkpoint_file import CheckpointFile
+from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.protocols.api.jobs import PooledStatistics
 from p2pnode.protocols.encoding.tensors import State, buffers_of
 from p2pnode.protocols.records.running_statistics import CHANNELS_MAX
@@ -29,6 +31,7 @@ USUAL_NORM_STEPS = 10
 # The usual norm can rise with the clipped gradients. It is tiny at a member that had fitted its
 # own data, and later members or new data need more.
 CLIPPED_NORM_STEPS = 50
+_CHECKPOINT_KEY = "pooled_statistics"
 _DISABLED_METHODS = ("train", "reset_running_stats")  # `swa_utils.update_bn` calls both.
 
 
@@ -84,6 +87,12 @@ class RunningStatistics:
         buffers = buffers_of(self._model) if values else {}
         return {name: values[id(each)] for name, each in buffers.items() if id(each) in values}
 
+    def save(self, tensors: Tensors) -> dict[str, Json]:
+        """Add the pooled values to a checkpoint's tensors, and return its state for them."""
+        if values := self.pooled.values:
+            tensors[_CHECKPOINT_KEY] = torch.frombuffer(bytearray(values), dtype=torch.uint8)
+        return {_CHECKPOINT_KEY: bool(values)}
+
     def load(self, pooled: PooledStatistics) -> bool:
         """Copy statistics into the model. Return False if there are none."""
         pairs = self._unpack(pooled)
@@ -115,7 +124,11 @@ class RunningStatistics:
             return b""
         # A round may end while the model is being evaluated.
         self._is_measured |= any(layer.training for layer in self._layers())
-        buffers = self._buffers() if self._is_measured else []
+        return self.read() if self._is_measured else b""
+
+    def read(self) -> bytes:
+        """Return the model's current values, as in `PooledStatistics`."""
+        buffers = self._buffers()
         if not buffers or sum(len(mean) for mean, _ in buffers) != self.channels:
             return b""
         device = buffers[0][0].device
@@ -158,6 +171,13 @@ class RunningStatistics:
         # Members' own counts would keep their files from being the same.
         counters = (layer.num_batches_tracked for layer in self._layers())
         return moments + [(each, torch.tensor(0)) for each in counters if each is not None]
+
+
+def saved_statistics(file: CheckpointFile) -> PooledStatistics:
+    """Return what `RunningStatistics.save` has saved. A restarted node serves that at first."""
+    if not file.state.get(_CHECKPOINT_KEY):
+        return PooledStatistics()
+    return PooledStatistics(file.tensor(_CHECKPOINT_KEY).numpy().tobytes())
 
 
 def is_frozen(layer: nn.Module) -> bool:

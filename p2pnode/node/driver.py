@@ -291,7 +291,7 @@ class CoreDriver:
                 parts.transport.hangup(peer, reason)
             case fx.TermsChanged() | fx.PaceChanged() | fx.MeanReturned() | fx.SetupChecked():
                 self._on_effect(effect)
-            case fx.GradientsGathered() | fx.RecipientsAdded():
+            case fx.GradientsGathered() | fx.RecipientsAdded() | fx.StatisticsPooled():
                 self._on_effect(effect)
             case fx.StoreRecord():
                 self._store_record(effect, parts)

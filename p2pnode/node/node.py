@@ -33,7 +33,7 @@ from p2pnode.errors import (
     with_hints,
 )
 from p2pnode.ipc.errors import TrainerError
-from p2pnode.ipc.messages import Predict, ReadWeights, TrainerSettings
+from p2pnode.ipc.messages import Predict, ReadWeights, TrainerSettings, UseStatistics
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.inviting import Routes
 from p2pnode.network.access.joining import join_addresses
@@ -64,7 +64,7 @@ from p2pnode.node.weights import (
     encode_inputs,
 )
 from p2pnode.notices import printable
-from p2pnode.protocols.api.effects import Effect, PaceChanged, SetupChecked
+from p2pnode.protocols.api.effects import Effect, PaceChanged, SetupChecked, StatisticsPooled
 from p2pnode.protocols.api.events import (
     Activity,
     ActivityChanged,
@@ -73,17 +73,18 @@ from p2pnode.protocols.api.events import (
     PauseReason,
     SetupMeasured,
 )
-from p2pnode.protocols.api.jobs import Request
+from p2pnode.protocols.api.jobs import PooledStatistics, Request
 from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace
 from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.api.setup import Setup
+from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.alerts import Alert, AlertLog
 from p2pnode.status.node import NodeReport, NodeState, NodeStatus, TrainerState
 from p2pnode.status.progress import (
-    MODELS_DIFFER,
     contributions,
+    describe_distance,
     describe_minority,
     describe_run,
     members_of,
@@ -482,6 +483,8 @@ class Node:
                 if pace.phase is Phase.OVER and self._pace.phase is not Phase.OVER:
                     self._driver.spawn(self._end_run(self._running))
                 self._follow_pace(pace)
+            case StatisticsPooled(statistics):
+                self._driver.spawn(self._use_statistics(self._running, statistics))
             case SetupChecked(difference) if difference:
                 opt_out = "set sparse.check_setup = false"
                 repair = REPAIR_SETUP_HINT
@@ -490,6 +493,13 @@ class Node:
                     repair += f", without {samples} if the stored samples are wrong"
                 self._refusal = setup_mismatch(difference, repair=repair, opt_out=opt_out)
                 self._stop_early()
+
+    async def _use_statistics(self, parts: Components, statistics: PooledStatistics) -> None:
+        """A trainer that restarts has those of its checkpoint, until they change again."""
+        with suppress(TrainerError):
+            await parts.trainer.ask(UseStatistics(statistics))
+            parts.jobs.progress.metrics.record_change()
+            parts.jobs.progress.version.advance()
 
     def _follow_pace(self, pace: Pace) -> None:
         """Save the run's members when they change, so that they are expected after a crash."""
@@ -527,10 +537,12 @@ class Node:
             line = "that run had finished before this start"
             log.info("%s", with_hints(line, f"to train again, {NEW_RUN_HINT}"))
         elif not self.config.evaluate_only:
-            if self.config.mode_spec.exchanges_models:
-                log.info("that is this node's model; %s", MODELS_DIFFER)
-            elif warning := describe_minority(members):
+            if warning := describe_minority(members):
                 log.warning("%s", printable(warning))
+            elif self.config.mode_spec.exchanges_models:
+                distance = self.gossip.distance
+                level = logging.WARNING if distance == math.inf else logging.INFO
+                log.log(level, "%s", describe_distance(distance))
             await self.checkpoint()
             await self._entry.finish(parts.jobs.ledger_jobs.steps, members)
 
@@ -539,6 +551,11 @@ class Node:
             self._on_stop_request()
         else:  # Not spawned through the driver, because stopping waits for its tasks.
             self._early_stop = asyncio.create_task(self._wind_down())
+
+    @property
+    def gossip(self) -> GossipStatus:
+        """The state of a mode that exchanges models, such as the merges left at the end."""
+        return self._driver.snapshot().of(GossipStatus) or GossipStatus()
 
     @property
     def is_forked(self) -> bool:
@@ -687,9 +704,9 @@ class Node:
     def finish(self, *, force: bool = False) -> bool:
         """End an open-ended run for all members.
 
-        In `sparse` and `scalars` mode, all end with one model. In the other modes, each keeps its
-        own. Daemons then stop. Embedded nodes stop training, and keep serving their model. A member
-        that is offline gets the end from any member that it meets later.
+        All end with one model, except in `models` mode, where they merge until they nearly agree.
+        Daemons then stop. Embedded nodes stop training, and keep serving their model. A member that
+        is offline gets the end from any member that it meets later.
 
         Args:
             force: End the run even if this node is cut off from the other members. They then

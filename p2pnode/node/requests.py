@@ -12,7 +12,9 @@ from p2pnode.config.invitation import find_invitations
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, redact, with_hints
 from p2pnode.ipc.errors import TrainerError, last_line
 from p2pnode.network.access.admin import AccessAdmin
+from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.status.node import NodeState, NodeStatus
+from p2pnode.status.progress import describe_distance
 from p2pnode.status.serialization import to_json
 
 _REQUIRED_FIELDS = {"export": "path", "join": "address"}
@@ -33,6 +35,8 @@ class ControlledNode(Protocol):
     def saves_at_end(self) -> bool: ...
     @property
     def stop_s_max(self) -> float: ...
+    @property
+    def gossip(self) -> GossipStatus: ...
     def status(self) -> NodeStatus: ...
     def pause(self, paused: bool) -> bool: ...
     def proceed(self) -> list[str]: ...
@@ -97,11 +101,15 @@ async def handle_request(
         case {"do": "accept"}:
             return {"was_needed": node.accept_change()}
         case {"do": "finish"}:
-            is_one_model = not node.config.mode_spec.exchanges_models
             is_finished = node.finish(force=request.get("force") is True)
             members = node.status().members
             absent = [each.name for each in members if each.is_absent or each.has_left]
-            return {"finished": is_finished, "is_one_model": is_one_model, "absent": absent}
+            answer: dict[str, Any] = {"finished": is_finished, "absent": absent}
+            if node.config.mode_spec.exchanges_models:
+                gossip = node.gossip
+                answer["merges_left"] = gossip.merges_left
+                answer["agreement"] = describe_distance(gossip.distance)
+            return answer
         case {"do": "invite" | "ban"}:
             return node.admission.do(request)
         case {"do": "export" | "join" as action}:

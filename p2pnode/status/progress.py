@@ -20,7 +20,6 @@ from p2pnode.protocols.wire.quoting import list_names, quote
 
 RUN_ID_DIGITS = 8
 LISTED_MAX = 12  # Members in one line.
-MODELS_DIFFER = "in this mode, each member ends with a slightly different model"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -145,3 +144,14 @@ def _describe_member(member: Contribution) -> str:
     planned = "" if member.plan in (0, member.steps) else f" of {member.plan:,}"
     dropped = f"; {member.dropped_steps:,} dropped" if member.dropped_steps else ""
     return f"{quote(member.name)} ({member.steps:,}{planned} steps{dropped})"
+
+
+def describe_distance(distance: float | None) -> str:
+    """Say how far a whole model is from the peers', given `GossipStatus.distance` or None."""
+    if distance is None or math.isnan(distance):
+        return "each member keeps a model of its own"
+    if distance == math.inf:
+        return "this member keeps its own model: the last one has not come, or fails on its data"
+    if not distance:
+        return "this member has the same model as its peers"
+    return f"this member's weights were {distance:.1%} from its peers' before its last merge"

@@ -10,7 +10,7 @@ from dataclasses import field
 from enum import Enum
 
 from p2pnode.protocols.api.gradients import Gradient, StepKind
-from p2pnode.protocols.api.jobs import LedgerJob, Terms
+from p2pnode.protocols.api.jobs import LedgerJob, PooledStatistics, Terms
 from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.errors import Violation
 
@@ -195,6 +195,13 @@ class PaceChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class StatisticsPooled:
+    """For a driver without a ledger, whose trainer must now serve its model with `statistics`."""
+
+    statistics: PooledStatistics
+
+
+@dataclass(frozen=True, slots=True)
 class TermsChanged:
     """For a driver whose trainer publishes by itself. It posts `StepsTaken` when it has."""
 
@@ -267,6 +274,7 @@ Effect = (
     | Merge
     | Report
     | PaceChanged
+    | StatisticsPooled
     | TermsChanged
     | MeanReturned
     | GradientsGathered

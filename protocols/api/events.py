@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import field
 
+from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.wire.messages import RunNotice
 
@@ -261,6 +262,13 @@ class Proceed:
 
 
 @dataclass(frozen=True, slots=True)
+class PaceSet:
+    """From a driver that follows all members' progress itself, as the simulator can."""
+
+    pace: Pace
+
+
+@dataclass(frozen=True, slots=True)
 class EndRun:
     """The swarm's creator ends an open-ended run for all members, on this node."""
 
@@ -344,6 +352,7 @@ Event = (
     | Join
     | Reachable
     | RunChanged
+    | PaceSet
     | Leave
     | Admit
     | BanPeer

@@ -88,10 +88,14 @@ class ModelTrained:
 
 @dataclass(frozen=True, slots=True)
 class TrainModel(Request[ModelTrained]):
-    """Take optimizer steps and write the model. Learning rate schedules use its `age`."""
+    """Take optimizer steps and write the model. Learning rate schedules use its `age`.
+
+    A driver may lengthen the round if exchanges are costly, but not beyond `steps_max`.
+    """
 
     steps: int
     age: int = 0
+    steps_max: float = math.inf
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +110,8 @@ class Merged:
         loss: The merged model's loss on local data, or NaN if nothing was merged.
         harmful: Inputs that had to be left out, or that were rejected on their own.
         write_error: Why the merged model could not be written. The model is then unchanged.
+        distance: See `MergeResult`.
+        statistics: The kept model's running statistics on local data, as in `PooledStatistics`.
     """
 
     digest: Digest
@@ -117,6 +123,8 @@ class Merged:
     harmful: tuple[Digest, ...] = ()
     leaves: tuple[bytes, ...] = ()
     write_error: str = ""
+    distance: float = math.nan
+    statistics: bytes = field(default=b"", repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +140,7 @@ class Merge(Request[Merged]):
     """Merge the local model with `inputs`, in order, skipping any blob that is gone.
 
     Attributes:
-        own_weight: The local model's averaging weight.
+        own_weight: The local model's averaging weight. With 0, the only input replaces it exactly.
         judged: Keep the result only if it passes the validation check. If False, any result with a
             finite loss is kept.
     """

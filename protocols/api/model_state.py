@@ -34,6 +34,7 @@ class Pace:
         has_quorum: False while too few members are present.
         has_end: True if the members are going to end with one model: the run is planned, or the
             swarm's creator has ended it.
+        have_all_stopped: True once the run ends, and nobody that is waited for has steps left.
         needs_all_links: True if no step is possible without a link to each member.
     """
 
@@ -51,6 +52,7 @@ class Pace:
     final_sources: tuple[PeerId, ...] = ()
     has_quorum: bool = True
     has_end: bool = False
+    have_all_stopped: bool = False
     needs_all_links: bool = False
 
     @property
@@ -80,6 +82,7 @@ class Pace:
 
 
 OPEN_ENDED = Pace()
+NO_LEDGER = b"none"  # The `ModelState.ledger` of members that end with models of their own.
 
 
 class Logs(Protocol):
@@ -113,11 +116,14 @@ class ModelState:
         raises: How often `sequence` was raised in this start because a peer knew a higher one.
         privacy: What the trainer last reported of its privacy budget, or None if it has none.
         ledger: The ledger's digest, in a mode that has one, unless it is about to be replaced.
+            A mode without one sets this once its model is ready for the end: to what all must agree
+            on, or to `NO_LEDGER`.
         entries: The number of entries in that ledger.
         logs: That ledger in `sparse` mode, whose model has `parameters` parameters.
         statistics: See `protocols.records.running_statistics`, which keeps this up to date.
         has_published: True if that ledger had entries of this node when it started.
-        has_finished: True once this node has published its last update.
+        has_finished: True once this node has published its last update. Without a ledger, the
+            mode sets this to end a plan before this node has taken all steps itself.
         pace: See `protocols.rounds`, which keeps this up to date.
         copy_s: The time in which this node can send one copy of an update, or 0 if unknown.
         routes: The forwarder of its updates for each peer that has one; see `planned.routes`.
@@ -150,6 +156,11 @@ class ModelState:
         """Like `ledger`, but it also covers the running statistics."""
         values = self.statistics.values
         return sha256(self.ledger + values).digest() if self.ledger and values else self.ledger
+
+    @property
+    def may_end(self) -> bool:
+        """True if a mode without a ledger has its model ready for the end of the run."""
+        return bool(self.ledger)
 
     @property
     def is_held(self) -> bool:

@@ -26,6 +26,7 @@ from p2pnode.protocols.api.events import (
     Join,
     Leave,
     ModelTrained,
+    PaceSet,
     PeerDown,
     PeerUp,
     Reachable,
@@ -214,6 +215,7 @@ class Core:
             transfers=self._transfers,
             server=self._server,
             refs=self._refs,
+            has_contacts=self._membership.address_book.has_contacts,
         )
         self._modes = make_modes(settings.modes, context)
         self._membership.run_members = self._model.pace.members
@@ -289,6 +291,8 @@ class Core:
                 self._membership.on_addresses_changed(self._valid_addresses(addresses), turn)
             case RunChanged(notice):
                 self._visits.announce(notice, turn)
+            case PaceSet(pace):
+                self._model.pace = pace
             case Leave():
                 self._leave(turn)
             case Admit(peer, invite, ticket, at):
@@ -644,6 +648,8 @@ class Core:
             steps=model.steps,
             sequence=model.sequence,
             privacy=model.privacy,
+            has_finished=model.has_finished,
+            may_end=model.may_end,
             fetches=len(transfers.fetching),
             parked=len(transfers.parked),
             fetching=tuple(map(download_status, transfers.unfinished)),

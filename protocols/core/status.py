@@ -121,6 +121,8 @@ class CoreStatus:
     digest: bytes
     age: int
     steps: int
+    has_finished: bool = False  # See `ModelState`, also for `may_end`.
+    may_end: bool = False
     sequence: int
     privacy: PrivacySpent | None
     fetches: int

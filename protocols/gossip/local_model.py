@@ -60,6 +60,7 @@ class LearnedModel:
     Attributes:
         merges: Number of merges that were kept.
         merges_refused: Number of merges that were rolled back.
+        distance: That of the last merge; see `MergeResult`.
         harm: Tracks authors whose models spoil merges.
     """
 
@@ -69,6 +70,7 @@ class LearnedModel:
         self._samples = context.samples  # Grows if the data set does.
         self.merges = 0
         self.merges_refused = 0
+        self.distance = math.nan
         self.harm = HarmCounts(context.limits)
 
     def take_steps(self, event: ModelTrained, turn: Turn) -> None:
@@ -84,6 +86,7 @@ class LearnedModel:
     def take_merge(self, event: Merged, inputs: Sequence[Offer], turn: Turn) -> list[Offer]:
         """Apply the result of a merge, and return the offers among `inputs` that it used."""
         used = [offer for offer in inputs if offer.digest in event.used]
+        self.distance = event.distance
         if event.kept:
             self._record_kept(used, turn)
         else:

@@ -9,6 +9,7 @@ An offer is accepted only if a member signed it, and no (author, sequence) pair 
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 
 from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, ModelTrained, Pause
@@ -38,6 +39,8 @@ class GossipStatus:
     offers_known: int = 0  # Not fetched yet.
     harmful: tuple[PeerId, ...] = ()  # Authors whose models repeatedly spoil merges.
     paused: bool = False
+    merges_left: int = 0  # At most, once all have stopped training.
+    distance: float = math.nan  # Of the last merge. Infinite without a last round's model.
     participation: Participation | None = None
 
 
@@ -59,6 +62,7 @@ class GossipMode(LearningMode):
         return min(self._rounds.deadline, self._fetcher.deadline)
 
     def tick(self, turn: Turn) -> None:
+        self._fetcher.paused = self._rounds.paused
         self._fetcher.start_fetches(turn)
         self._rounds.tick(turn)
 
@@ -99,7 +103,6 @@ class GossipMode(LearningMode):
                 self._fetcher.on_bulk_changed(turn)
             case Pause():
                 self._rounds.wake_rule.on_pause(event)
-                self._fetcher.paused = self._rounds.paused
                 self.tick(turn)
 
     def status(self) -> GossipStatus:
@@ -112,6 +115,8 @@ class GossipMode(LearningMode):
             offers_known=len(self._fetcher.candidates),
             harmful=local.harm.harmful,
             paused=self._rounds.paused,
+            merges_left=self._rounds.merges_left,
+            distance=local.distance,
         )
 
     def save(self, state: SavedState, now: float) -> SavedState:

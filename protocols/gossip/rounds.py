@@ -13,8 +13,9 @@ the merged model instead halves the swarm's learning speed. The merge comes afte
 that peers' progress is passed on a round earlier.
 
 A node that has nothing to learn only merges, unless a peer wakes it (see `waking`). It offers the
-result if an input had new steps, so that progress crosses such nodes, and a swarm of them falls
-silent.
+result if an input had new steps, so that progress crosses such nodes. It also offers those of its
+first merges without steps, so that a swarm nearly agrees before it falls silent. The end of a run
+begins these merges anew, and nothing prolongs them.
 
 Sources: Ormándi, Hegedűs and Jelasity (2013) and Hegedűs, Danner and Jelasity (2021) on gossip
 learning; De Vos et al. (2023) on drawing new partners in each round.
@@ -29,6 +30,7 @@ from enum import Enum
 from p2pnode.protocols.api.effects import Merge, MergeInput, TrainModel
 from p2pnode.protocols.api.events import Merged, ModelTrained
 from p2pnode.protocols.api.links import Link
+from p2pnode.protocols.api.model_state import NO_LEDGER
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.gossip.local_model import LearnedModel
 from p2pnode.protocols.gossip.model_fetcher import ModelFetcher
@@ -47,6 +49,13 @@ YOUNG_AGE_DIVISOR = 40  # Below `YOUNG_AGE`, a round takes this fraction of the 
 AGE_DIVISOR = 20
 # The weight of a model that was never trained here, relative to peers' models with more steps.
 FOLLOWER_WEIGHT = 1e-6
+# A node offers the results of this many merges after its last step, and more while models differ.
+LAST_MERGES_MIN = 10
+LAST_MERGES_MAX = 30
+AGREEING_DISTANCE = 0.01  # Relative to the weights' norm. Not tuned.
+# At the end, a node waits this long for a further model, or this many rounds. Not tuned.
+QUIET_S_MIN = 3.0
+QUIET_ROUNDS = 3
 
 
 def round_steps(local_steps: int, age: int, fitting: int) -> int:
@@ -92,6 +101,9 @@ class Rounds:
         self._merging: tuple[Offer, ...] = ()
         self._steps_since_merge = 0
         self._newest_offer: SignedOffer | None = None
+        self.merges_left = 0  # The most whose results are still offered.
+        self._is_ending = False
+        self._merged_at = context.now
 
     @property
     def paused(self) -> bool:
@@ -101,18 +113,31 @@ class Rounds:
     @property
     def merges_only(self) -> bool:
         """True if the node takes no steps, but still merges."""
-        return not (self.paused or self.wake_rule.may_train)
+        return not (self.paused or (self.wake_rule.may_train and self._steps_left))
+
+    @property
+    def _steps_left(self) -> float:
+        return self.wake_rule.steps_left(self._model.steps)
 
     @property
     def deadline(self) -> float:
         """The earliest time at which `tick` has work to do."""
+        is_ending = self._model.pace.have_all_stopped
+        if (is_ending, self.paused) != (self._is_ending, self._fetcher.paused):
+            return self._context.now
+        return self._round_at
+
+    @property
+    def _round_at(self) -> float:
         if self.phase is Phase.RESTING and not self.paused:
             return self._next_round_at
         return math.inf
 
     def tick(self, turn: Turn) -> None:
         """Begin the next round if it is due."""
-        if turn.now < self.deadline:
+        self._fetcher.paused = self.paused
+        self._follow_end(turn)
+        if turn.now < self._round_at:
             return
         # Shorten the first round at random. Otherwise nodes that start together would always
         # offer together, and every model in a merge would be a full round old.
@@ -122,6 +147,23 @@ class Rounds:
             self._start_merge(turn)
         elif not self._start_merge(turn):
             self._start_training(turn)
+
+    def _follow_end(self, turn: Turn) -> None:
+        """Begin the last merges once all have stopped, and state when they are done."""
+        if self._is_ending != self._model.pace.have_all_stopped:
+            self._is_ending = not self._is_ending
+            self.merges_left = LAST_MERGES_MAX
+            self._merged_at = turn.now
+            if self._is_ending and self._model.age and not self._model.is_held:
+                self._publish(turn)
+        if self._model.pace.is_frozen:
+            return
+        quiet_s = max(QUIET_S_MIN, QUIET_ROUNDS * self._interval_s)
+        if self._context.transfers.fetching or self._fetcher.ready:
+            quiet_s += self._limits.offer_age_s_max
+        is_done = not self.merges_left or turn.now >= self._merged_at + quiet_s
+        is_ready = self._is_ending and is_done and self.phase is Phase.RESTING
+        self._model.ledger = NO_LEDGER if is_ready else b""
 
     def offer_to(self, link: Link, turn: Turn, *, pull: bool) -> None:
         """Offer the newest local model. With `pull`, request the peer's next model in return."""
@@ -149,7 +191,9 @@ class Rounds:
         self.local.take_steps(event, turn)
         self._steps_since_merge += event.steps
         self.wake_rule.on_round(turn.now)
+        self._merged_at = turn.now
         if event.steps:
+            self.merges_left = LAST_MERGES_MAX
             self._step_s = (turn.now - self._training_started_at) / event.steps
         # Once the privacy budget is spent, a round without steps offers nothing.
         if event.steps or not self._model.is_held:
@@ -173,8 +217,9 @@ class Rounds:
             if is_following:
                 self._model.age = min(offer.age for offer in used)
             self._steps_since_merge = 0
-            if self.merges_only:
-                self._pass_on(used, turn)
+        self._merged_at = turn.now
+        if self.merges_only:
+            self._pass_on(used if event.kept else (), turn)
         self._fetcher.on_merged(inputs, turn)
         self._fetcher.start_fetches(turn)
         if self._takes_no_steps:
@@ -196,8 +241,12 @@ class Rounds:
         has_news = any(offer.age > self._merged_ages.get(offer.author, 0) for offer in merged)
         for offer in merged:
             remember(self._merged_ages, offer.author, offer.age, self._limits.scores_max)
-        if has_news:
+        is_due = self.merges_left > 0 or (has_news and not self._is_ending)
+        if is_due and merged and not self._model.is_held:
             self._publish(turn)
+        is_apart = self.local.distance > AGREEING_DISTANCE
+        spent = 1 if is_apart else LAST_MERGES_MAX // LAST_MERGES_MIN
+        self.merges_left = max(0, self.merges_left - spent)
 
     def _publish(self, turn: Turn) -> None:
         self._context.server.publish(self._model.digest, self._model.size, turn)
@@ -216,7 +265,8 @@ class Rounds:
         self._training_started_at = turn.now
         fitting = round(self._interval_s / self._step_s) if self._step_s else 0
         steps = round_steps(self._settings.local_steps, self._model.age, fitting)
-        turn.add(TrainModel(steps, age=self._model.age))
+        left = self._steps_left
+        turn.add(TrainModel(int(min(steps, left)), age=self._model.age, steps_max=left))
 
     def _start_merge(self, turn: Turn) -> bool:
         """Start to merge the models that are ready. Return False if there are none."""

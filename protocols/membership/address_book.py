@@ -185,6 +185,10 @@ class AddressBook:
             self.lost[peer] = self.lost.pop(peer)  # Move it to the back of the queue.
         return peer
 
+    def has_contacts(self) -> bool:
+        """Return True if there is anybody to dial, now or later."""
+        return bool(self.seeds or self.passive or self.lost)
+
     def with_all_addresses(self, target: PeerId) -> Contact:
         """Merge a peer's addresses from all tables. After a failure, reported ones come last."""
         contacts = []

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from statistics import median_low
 
 import numpy as np
 from numpy.typing import NDArray
@@ -142,3 +143,10 @@ def _is_flat(value: Tensor) -> bool:
     """Return True if all elements are equal."""
     first = value[(0,) * value.dim()]
     return all(bool(block.eq(first).all()) for block in blocks(value))
+
+
+def relative_distance(schema: Schema, model: Model, model_distances: Sequence[float]) -> float:
+    """Return the median of some `distances` from `model`, divided by its distance from zero."""
+    values = sample(schema, model)
+    (norm,) = distances(schema, values, [tuple(np.zeros_like(each) for each in values)])
+    return median_low(model_distances) / norm if norm and model_distances else math.nan

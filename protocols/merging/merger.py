@@ -6,15 +6,25 @@ A model with a non-finite loss is never kept.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import Protocol
 
-from p2pnode.protocols.encoding.tensors import Model, ModelError, Schema, State, check
+from torch import Tensor
+
+from p2pnode.protocols.encoding.tensors import (
+    Model,
+    ModelError,
+    Schema,
+    State,
+    TensorSpec,
+    blocks,
+    check,
+)
 from p2pnode.protocols.merging.adaptive import Adaptive
 from p2pnode.protocols.merging.aligned import Aligned
-from p2pnode.protocols.merging.base import MergeRule, ModelReader, Received
+from p2pnode.protocols.merging.base import MergeRule, ModelReader, Received, merge_tensors
 from p2pnode.protocols.merging.distance_weighting import DistanceWeighting
 from p2pnode.protocols.merging.loss_weighting import LossWeighting
 from p2pnode.protocols.merging.momentum import apply_momentum, effective_momentum
@@ -43,6 +53,20 @@ def without_alignment(rule: MergeRule) -> MergeRule:
         case Adaptive():
             return Adaptive(aligning=False)
     return rule
+
+
+class _Replacement:
+    """The `MergeRule` that returns the only received model."""
+
+    name = "Replacement"
+
+    def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
+        def copy(_: TensorSpec, tensor: Tensor, streams: Sequence[Iterator[Tensor]]) -> Tensor:
+            for own, other in zip(blocks(tensor), *streams, strict=True):
+                own.copy_(other)
+            return tensor
+
+        return merge_tensors(schema, local, [model for _, model in received], copy)
 
 
 class ModelHost(Protocol):
@@ -124,7 +148,8 @@ class Merger:
     ) -> MergeResult:
         """Merge the valid received models, and keep the result if its loss is acceptable.
 
-        If `validate` is False, any finite loss is acceptable.
+        If `validate` is False, any finite loss is acceptable. With a `local_weight` of 0, the only
+        received model replaces the local one.
         """
         loss = math.nan
         write_error = ""
@@ -152,10 +177,10 @@ class Merger:
         last = self.last if self.momentum else None
         momentum_models = None if last is None else (last, host.published_reader())
         result = merge_with_retries(
-            self.rule,
+            self.rule if local_weight else _Replacement(),
             self.schema,
             host.shared(),
-            local_weight,
+            local_weight or 1.0,
             received,
             self.distance_weighting,
             keep=keep,

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from p2pnode.protocols.encoding.tensors import Model, Schema, State
 from p2pnode.protocols.merging.base import InvalidReceivedModel, MergeRule, Received
-from p2pnode.protocols.merging.comparison import SampledModel
+from p2pnode.protocols.merging.comparison import SampledModel, relative_distance
 from p2pnode.protocols.merging.distance_weighting import DistanceWeighting
 
 BASELINE_UPDATE_RATE = 0.25  # Per merge. Rates from 0.125 to 0.25 refused the same honest merges.
@@ -86,6 +86,8 @@ class MergeResult:
             refused merge.
         loss: Loss of the merged model on local data, or NaN if there is none.
         write_error: Why an accepted model could not be written.
+        distance: The median distance of the models from the local model before the merge, relative
+            to that model's norm. It is estimated from the weight matrices, and NaN without any.
     """
 
     kept: bool
@@ -94,6 +96,7 @@ class MergeResult:
     harmful: tuple[int, ...] = ()
     loss: float = math.nan
     write_error: str = ""
+    distance: float = math.nan
 
 
 def merge_with_retries(
@@ -149,6 +152,7 @@ def merge_with_retries(
 
     merged = merge_valid()
     first = tuple(remaining)
+    distance = relative_distance(schema, local, [distances[index] for index in first])
     harmful = tuple[int, ...]()
     retries = 0
     while merged is not None:
@@ -158,6 +162,7 @@ def merge_with_retries(
                 used=tuple(remaining),
                 faults=faults,
                 harmful=harmful,
+                distance=distance,
             )
         merged = None  # Free its memory.
         if evaluate is not None:
@@ -184,4 +189,5 @@ def merge_with_retries(
         used=first,
         faults=faults,
         harmful=first if len(first) == 1 else (),
+        distance=distance,
     )

@@ -25,19 +25,31 @@ from p2pnode.protocols.modest.model_cache import CachedModel, ModelCache
 from p2pnode.protocols.modest.ordering import ROUND_MODULUS, extend_history, successors
 from p2pnode.protocols.modest.round_state import RoundState
 from p2pnode.protocols.modest.routes import RoundRoutes
-from p2pnode.protocols.modest.sampling import NUM_POSITIONS, first_share, next_share
+from p2pnode.protocols.modest.sampling import (
+    ASSUMED_MEMBERS,
+    MEMBERS_MAX,
+    NUM_POSITIONS,
+    first_share,
+    first_wait,
+    next_share,
+)
 from p2pnode.protocols.modest.settings import ModestSettings
 from p2pnode.protocols.modest.timing import RoundTiming
 
-MAX_JOINS_PER_MODEL = 2  # Further joins don't shrink the share, because attackers can invent them.
+JOINING_S = 15.0  # A crowd that starts together needs a few attempts to find peers.
+# While models are lacking, further joins don't shrink the share, because attackers can invent them.
+MAX_JOINS_PER_MODEL = 2
 MAX_WIDENING_FACTOR = 8  # By which the share grows if too few members join.
 
 
 class Aggregator:
     """Starts and leads this node's rounds. It passes each new round to `enter_round`.
 
+    Args:
+        may_lead: Returns True if this node may start the round after the given one.
+        wants_steps: Returns False if a round from a model of this age is to be a last round.
+
     Attributes:
-        first_round_at: When to start a first round, unless a peer has announced one.
         needs_restart: True if a round must restart from the local model once that is idle.
         rounds_aggregated: Number of rounds that this node has completed as aggregator.
     """
@@ -52,7 +64,8 @@ class Aggregator:
         routes: RoundRoutes,
         timing: RoundTiming,
         enter_round: EnterRound,
-        may_lead: Callable[[], bool],
+        may_lead: Callable[[RoundState], bool],
+        wants_steps: Callable[[int], bool],
     ) -> None:
         self._context = context
         self._settings = settings
@@ -63,21 +76,45 @@ class Aggregator:
         self._timing = timing
         self._enter_round = enter_round
         self._may_lead = may_lead
-        self.first_round_at = context.now + context.randomness.uniform(1, 2) * self._limits.answer_s
+        self._wants_steps = wants_steps
+        self._lot = 1 - context.randomness.random()
+        self._peers_seen = -1
+        self._has_taken_over = False
+        self.postpone_first_round(context.now)
         self.needs_restart = False
         self.rounds_aggregated = 0
 
     # Starting a round
 
+    def postpone_first_round(self, now: float) -> None:
+        """Wait anew if this node has more peers than ever, because the overlay is still forming."""
+        if len(self._context.active) > self._peers_seen:
+            self._peers_seen = len(self._context.active)
+            wait = first_wait(self._lot, self._members_max if self._peers_seen else 1)
+            self._lot_due_at = now + wait * self._limits.answer_s
+
+    @property
+    def first_round_at(self) -> float:
+        """When to start a first round, unless a peer has announced one."""
+        is_joining = not self._context.active and self._context.has_contacts()
+        return self._lot_due_at + (JOINING_S if is_joining else 0.0)
+
+    @property
+    def _members_max(self) -> int:
+        roster = self._context.members
+        return MEMBERS_MAX if roster.is_open else max(1, len(roster.members))
+
     def start_first_round(self, turn: Turn) -> None:
         """Start round 1 from the local model."""
         base = self._local.published or self._local.publish(turn)
-        share = first_share(self._settings.trainers)
-        self._start(None, base, turn, share=share)
+        members: float = self._members_max
+        if self._context.members.is_open:
+            members = min(members, 1 / self._lot) if self._context.active else ASSUMED_MEMBERS
+        self._start(None, base, turn, share=first_share(self._settings.trainers, members))
 
     def start_next_round(self, state: RoundState, turn: Turn) -> None:
         """Start the next round if it is this node's turn. Fetch the last result first if needed."""
-        if state.result is None or not state.should_lead or not self._may_lead():
+        if state.result is None or not state.should_lead or not self._may_lead(state):
             return
         result = self._cache.get(state.result)
         if result is None:
@@ -107,6 +144,11 @@ class Aggregator:
             state, self._local.publish(turn), turn, share=state.round.share, is_restart=True
         )
 
+    @property
+    def _can_count_members(self) -> bool:
+        """False if few joins prove nothing, as after a takeover that the trainers ignore."""
+        return bool(self._context.active) and not self._has_taken_over
+
     def _widen_if_needed(self, state: RoundState, turn: Turn) -> bool:
         """Restart the round with a larger share and return True, if too few members joined.
 
@@ -117,7 +159,7 @@ class Aggregator:
         target = self._settings.trainers
         joined = len(state.trainers) + 1
         has_enough = joined >= min(target, max(2, target / 2))
-        if has_enough or state.round.share >= NUM_POSITIONS or not self._context.active:
+        if has_enough or state.round.share >= NUM_POSITIONS or not self._can_count_members:
             return False
         base = self._cache.get(state.round.base)
         if base is not None:
@@ -140,6 +182,7 @@ class Aggregator:
 
         It starts a new branch unless the last aggregator is alive.
         """
+        self._has_taken_over = previous is not None and not (same_branch or previous.round.is_last)
         history = () if previous is None else previous.round.branches
         branch_tag = None
         if not same_branch:
@@ -163,6 +206,7 @@ class Aggregator:
             size=base.offer.size,
             age=base.offer.age,
             branches=extend_history(history, number, branch_tag),
+            is_last=not self._wants_steps(base.offer.age),
         )
         self._enter_round(round_, sign_round(identity, self._context.scope, round_), None, turn)
 
@@ -198,8 +242,12 @@ class Aggregator:
     ) -> None:
         self.rounds_aggregated += 1
         result = self._local.publish(turn).offer.digest
-        joined = 1 + min(len(state.trainers), 1 + MAX_JOINS_PER_MODEL * len(inputs))
-        share = next_share(state.round.share, joined, self._settings.trainers)
+        joined = len(state.trainers)
+        if len(inputs) < self._target_models:
+            joined = min(joined, 1 + MAX_JOINS_PER_MODEL * len(inputs))
+        share = next_share(state.round.share, 1 + joined, self._settings.trainers)
+        if not self._can_count_members:
+            share = min(share, state.round.share)
         state.record_result(result, inputs, share)
         # This node starts the next round only if no successor does.
         candidates = successors(result, inputs, self._context.model.satisfied)

@@ -7,6 +7,7 @@ step happens.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from p2pnode.protocols.api.effects import Merge, MergeInput, TrainModel
@@ -78,6 +79,7 @@ class RoundModel(LearnedModel):
         origin: Where `base` lies in the history of rounds.
         is_trained: True if the model has been trained since it adopted `base`.
         published: The local model in the cache, if it has been published since it last changed.
+        last_base: The base model of a last round, if nothing has followed its adoption.
         rounds: Number of rounds in which this node has trained.
     """
 
@@ -94,6 +96,7 @@ class RoundModel(LearnedModel):
         self.origin: Branch | None = None
         self.is_trained = False
         self.published: CachedModel | None = None
+        self.last_base: Digest | None = None
         self.rounds = 0
 
     def is_trained_from(self, base: Digest) -> bool:
@@ -103,13 +106,18 @@ class RoundModel(LearnedModel):
     def adopt(self, base: CachedModel, round_: Round, turn: Turn) -> bool:
         """Continue from a round's base model.
 
-        Local progress that the base model's history lacks is merged in, weighted by age.
+        Local progress that the base model's history lacks is merged in, weighted by age, except
+        in a last round.
 
         Returns:
             True if the model is ready, and False if a merge was started.
         """
         offer = base.offer
         model = self._model
+        if round_.is_last:  # Even the author's own weights differ from their lossy encoding.
+            self.adopting = round_
+            self._merge((base,), 0.0, [1.0], turn)
+            return False
         if offer.digest == model.digest or offer.sequence <= self.merged.newest(offer.author):
             self._finish_adoption(round_)
             return True
@@ -123,16 +131,18 @@ class RoundModel(LearnedModel):
 
     def _finish_adoption(self, round_: Round) -> None:
         self.base = round_.base
+        self.last_base = round_.base if round_.is_last else None
         self.origin = round_.branches[-1]
         self.is_trained = False
         self.published = None
         self.adopting = None
         self._model.age = max(self._model.age, round_.age)
 
-    def train(self, steps: int, turn: Turn) -> None:
-        """Start a training job of `steps` optimizer steps."""
+    def train(self, steps: int, steps_max: float, turn: Turn) -> None:
+        """Start a training job; see `TrainModel`."""
         self.job = Phase.TRAINING
-        turn.add(TrainModel(steps, self._model.age))
+        self.last_base = None
+        turn.add(TrainModel(int(min(steps, steps_max)), self._model.age, steps_max))
 
     def aggregate(self, inputs: tuple[CachedModel, ...], turn: Turn) -> None:
         """Merge the trainers' models, weighted by sample count but never above the local model."""
@@ -183,6 +193,8 @@ class RoundModel(LearnedModel):
         used = self.take_merge(event, offers, turn)
         self._validation.record([offer.author for offer in offers], kept=event.kept)
         if self.adopting is not None:
+            if self.adopting.is_last:
+                self.distance = 0.0 if event.kept else math.inf
             self._finish_adoption(self.adopting)
             return ()
         if not event.kept:

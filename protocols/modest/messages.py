@@ -53,6 +53,7 @@ class Round:
         size: Size of that model, in bytes.
         age: Age of that model, in optimizer steps.
         branches: The latest branches in the history of `base`. The last one contains this round.
+        is_last: True if nobody trains, and all members adopt `base` exactly.
     """
 
     aggregator: PeerId
@@ -63,6 +64,7 @@ class Round:
     size: int
     age: int
     branches: Annotated[tuple[Branch, ...], Cap(BRANCHES_MAX, minimum=1)]
+    is_last: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,10 @@ A round has these steps:
 A node that has not been sampled for `REST_ROUNDS` adopts the base model without training. A
 satisfied node leads no round, and trains only in those of an unsatisfied one; see `waking`.
 
+If no successor wants to go on, the next round is a *last round*, in which all members adopt the
+result exactly. That happens at the end of a run, and whenever the swarm comes to rest. A plan
+counts the steps of the shared model, because a member takes only those for which it is sampled.
+
 If the aggregator's heartbeats stop, a trainer restarts the round, and models that were already
 trained still count. A partitioned swarm does this on both sides. When the sides reconnect, the
 later round wins, and nodes from the other side merge in their progress when they are next sampled.
@@ -59,6 +63,8 @@ from p2pnode.protocols.wire.messages import ForwardedOffer, Message, SignedOffer
 # Up to this round-trip time, the default timeouts (1.5 s without a heartbeat) cover four hops.
 NOMINAL_ROUND_TRIP_S = 0.25
 REST_ROUNDS = 20  # Not tuned.
+# At the end, a member keeps its own model if the last one has not begun to arrive by then.
+LAST_MODEL_WAIT_S = 60.0
 
 
 class ModestMode(LearningMode):
@@ -76,6 +82,7 @@ class ModestMode(LearningMode):
         self._me = context.identity.peer
         self._state: RoundState | None = None
         self._wake_rule = WakeRule(context)
+        self._was_paused = False
 
         self._cache = ModelCache(context, settings.trainers, self._on_model_complete)
         self._local = RoundModel(context, self._cache)
@@ -96,7 +103,8 @@ class ModestMode(LearningMode):
             routes=self._routes,
             timing=self._timing,
             enter_round=self._enter_round,
-            may_lead=lambda: self._may_lead,
+            may_lead=self._may_succeed,
+            wants_steps=self._wants_steps,
         )
 
     @property
@@ -113,9 +121,27 @@ class ModestMode(LearningMode):
     def _paused(self) -> bool:
         return self._wake_rule.is_stopped
 
+    def _wants_steps(self, age: int) -> bool:
+        has_steps_left = self._wake_rule.steps_left(age) > 0
+        return has_steps_left and self._wake_rule.pause is None and not self._is_held
+
     @property
     def _may_lead(self) -> bool:
-        return self._wake_rule.pause is None and not (self._paused or self._is_held)
+        """True if this node wants a further round, or the run still needs its last round."""
+        state = self._state
+        model = self._context.model
+        if self._paused:
+            return False
+        if self._wants_steps(model.age if state is None else state.round.age):
+            return True
+        is_ending = model.pace.have_all_stopped or 0 < model.pace.plan <= model.age
+        if state is None:
+            return is_ending
+        return is_ending and model.age > 0 and not state.round.is_last
+
+    def _may_succeed(self, state: RoundState) -> bool:
+        """An aggregator's turn comes after those of all its trainers."""
+        return self._may_lead or (state.is_aggregator and not self._paused)
 
     @property
     def _is_inactive(self) -> bool:
@@ -137,7 +163,7 @@ class ModestMode(LearningMode):
         if previous is not None and previous.round.base != round_.base:
             needed = {model.offer.digest for model in self._local.merging} | {round_.base}
             self._cache.drop(lambda offer: offer.digest not in needed, turn)
-        if announcer is not None:
+        if announcer is not None and not round_.is_last:
             self._wake_rule.on_update(round_.aggregator, turn.now)
         self._join(state, turn)
         self._start_next_job(turn)
@@ -160,11 +186,11 @@ class ModestMode(LearningMode):
         """Join the round if this node is sampled, and fetch the base model if it is needed."""
         local = self._local
         can_fetch = not self._paused and self._context.server.bulk
-        is_willing = self._wake_rule.may_train or state.is_aggregator
+        is_willing = self._wake_rule.may_train and self._wake_rule.steps_left(state.round.age) > 0
         can_train = can_fetch and is_willing and not self._is_held
         last_adopted = local.origin.last if local.origin else 0
         rounds_missed = (state.round.number - last_adopted) % ROUND_MODULUS
-        needs_refresh = self._is_held or rounds_missed >= REST_ROUNDS
+        needs_refresh = self._is_held or state.round.is_last or rounds_missed >= REST_ROUNDS
         is_sampled = can_train and state.is_sampled(self._me)
         state.take_role(turn.now, is_sampled=is_sampled, needs_refresh=can_fetch and needs_refresh)
 
@@ -191,7 +217,8 @@ class ModestMode(LearningMode):
     def _advance_training(self, state: RoundState, turn: Turn) -> bool:
         """Adopt, train or offer, whichever is next. Return True once training is complete."""
         local = self._local
-        if local.base != state.round.base and state.needs_base:
+        adopted = local.last_base if state.round.is_last else local.base
+        if adopted != state.round.base and state.needs_base:
             base = self._cache.get(state.round.base)
             if base is None or not local.adopt(base, state.round, turn):
                 return False
@@ -199,7 +226,8 @@ class ModestMode(LearningMode):
             return False
         if not local.is_trained:
             if not self._is_held:
-                local.train(self._settings.local_steps, turn)
+                plan = self._context.model.pace.plan or math.inf
+                local.train(self._settings.local_steps, max(1, plan - state.round.age), turn)
             return False
         # The aggregator publishes its model only after the merge.
         if not state.is_aggregator and local.published is None:
@@ -236,12 +264,15 @@ class ModestMode(LearningMode):
             case BulkAllowed():
                 self._cache.start_fetches(turn)
             case Pause():
-                was_paused = self._paused
                 self._wake_rule.on_pause(event)
-                # The round may have begun during the pause.
-                if was_paused and not self._paused and state is not None:
-                    self._join(state, turn)
+                self._follow_pause(turn)
         self._start_next_job(turn)
+
+    def _follow_pause(self, turn: Turn) -> None:
+        """The round may have begun during a pause."""
+        if self._was_paused and not self._paused and self._state is not None:
+            self._join(self._state, turn)
+        self._was_paused = self._paused
 
     def _on_merged(self, event: Merged, turn: Turn) -> None:
         was_aggregation = self._local.adopting is None
@@ -252,11 +283,55 @@ class ModestMode(LearningMode):
         if was_aggregation and state.round.base == self._local.base:
             self._aggregator.on_merged(state, inputs, turn)
 
+    # The end
+
+    @property
+    def _ready_at(self) -> float:
+        """When this node has adopted the model of its last round, or gives that up."""
+        state = self._state
+        if state is None or not state.round.is_last or self._local.job is not None:
+            return math.inf
+        if self._local.last_base == state.round.base:
+            return -math.inf
+        is_fetching = self._cache.is_fetching(state.round.base)
+        return math.inf if is_fetching else state.started_at + LAST_MODEL_WAIT_S
+
+    def _state_readiness(self, now: float) -> None:
+        model = self._context.model
+        state = self._state
+        if model.pace.is_frozen:
+            return
+        if state is None or now < self._ready_at:
+            model.ledger = b""
+            return
+        model.ledger = state.round.base
+        model.has_finished |= 0 < model.pace.plan <= state.round.age
+        if self._local.last_base != state.round.base:
+            self._local.distance = math.inf
+
+    @property
+    def _readiness_at(self) -> float:
+        """When `_state_readiness` has something new to state."""
+        model = self._context.model
+        state = self._state
+        if state is None or model.pace.is_frozen:
+            return math.inf
+        if not model.ledger:
+            return max(self._context.now, self._ready_at)
+        is_outdated = model.ledger != state.round.base or self._ready_at == math.inf
+        return self._context.now if is_outdated else math.inf
+
     # Timers
 
     @property
     def deadline(self) -> float:
         """The time at which `tick` next has work to do."""
+        if self._was_paused != self._paused:
+            return self._context.now
+        return min(self._readiness_at, self._round_deadline)
+
+    @property
+    def _round_deadline(self) -> float:
         state = self._state
         if self._is_inactive:
             return math.inf
@@ -274,6 +349,11 @@ class ModestMode(LearningMode):
 
     def tick(self, turn: Turn) -> None:
         """Run all timers that are due."""
+        self._follow_pause(turn)
+        self._tick_round(turn)
+        self._state_readiness(turn.now)
+
+    def _tick_round(self, turn: Turn) -> None:
         state = self._state
         if self._is_inactive:
             return
@@ -300,7 +380,7 @@ class ModestMode(LearningMode):
             self._aggregator.take_over(state, turn)
         self._start_next_job(turn)
         if self._state is state and turn.now >= state.lead_at:
-            self.tick(turn)  # The round has just ended without any successor.
+            self._tick_round(turn)  # The round has just ended without any successor.
 
     # Peers
 
@@ -331,7 +411,9 @@ class ModestMode(LearningMode):
 
     def peer_active(self, link: Link, turn: Turn) -> None:
         """Announce the current round, because the peer may have been offline or partitioned."""
-        if self._state is not None:
+        if self._state is None:
+            self._aggregator.postpone_first_round(turn.now)
+        else:
             self._routes.send(link.peer, self._state.signed, turn)
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
@@ -375,6 +457,8 @@ class ModestMode(LearningMode):
             merges_refused=local.merges_refused,
             harmful=local.harm.harmful,
             paused=self._paused,
+            merges_left=int(not self._context.model.ledger),
+            distance=local.distance,
             participation=participation,
         )
 

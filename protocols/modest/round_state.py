@@ -58,7 +58,7 @@ class RoundState:
         self.fetch_s = 0.0  # How long it took to fetch the base model.
 
         # This node's role.
-        self.is_aggregator = announcer is None
+        self.is_aggregator = announcer is None and not round_.is_last
         self.is_trainer = False  # Sampled, or the aggregator.
         self.needs_base = False
 
@@ -106,7 +106,7 @@ class RoundState:
 
     def is_sampled(self, peer: PeerId) -> bool:
         """Return True if this round calls on `peer` to train."""
-        return self.position(peer) < self.round.share
+        return not self.round.is_last and self.position(peer) < self.round.share
 
     # This node's role
 

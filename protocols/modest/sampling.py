@@ -4,12 +4,17 @@ A member's *position* is a hash of its key and the round's base model, so a key 
 be sampled. A round announces a *share* of all positions, and each node checks its own position
 against it. The share adapts from round to round to reach the desired number of trainers.
 
+Before the first round, each member draws a uniform *lot*, and waits for a time that grows with its
+logarithm. So few members begin before they hear of the first. And the lowest of n lots is about
+1 / n, which gives that member an estimate of the swarm's size.
+
 Sources: de Vos et al. 2023 (MoDeST sorts members by a hash of key and round); Gilad et al. 2017
 (cryptographic sortition in Algorand).
 """
 
 from __future__ import annotations
 
+import math
 from hashlib import sha256
 
 from p2pnode.protocols.wire.identity import PeerId
@@ -20,7 +25,9 @@ NUM_POSITIONS = 1 << 32  # A share of this size samples every member.
 # The sample size varies and some members are offline, so the target is raised by this many standard
 # deviations: by a quarter for ten trainers. Not tuned.
 OVERSAMPLING = 0.8
-ASSUMED_MEMBERS = 64  # For the first round. A round with too few trainers is widened. Not tuned.
+MEMBERS_MAX = 4096  # In a larger swarm, several members begin a first round.
+ASSUMED_MEMBERS = 64  # By a member of an open swarm that has no peers.
+LOT_BASE = 8  # A lot that is this many times as high waits for one more round trip. Not tuned.
 SHARE_SMOOTHING = 0.5  # How far the share moves toward the last round's ideal value. Not tuned.
 
 
@@ -29,12 +36,21 @@ def sample_position(peer: PeerId, base: Digest) -> int:
     return int.from_bytes(sha256(base + peer).digest()[:4])
 
 
-def first_share(target: int) -> int:
-    """Return the share for the first round, when the number of members is unknown."""
-    return min(NUM_POSITIONS, NUM_POSITIONS * target // ASSUMED_MEMBERS)
+def first_wait(lot: float, members_max: int) -> float:
+    """Return for how many round trips a member with this lot, up to 1, waits for a first round."""
+    return 1 + math.log(1 + lot * members_max, LOT_BASE)
+
+
+def first_share(target: int, members: float) -> int:
+    """Return the share for the first round, in a swarm of about this size."""
+    return max(1, min(NUM_POSITIONS, int(NUM_POSITIONS * _oversampled(target) / members)))
 
 
 def next_share(share: int, joined: int, target: int) -> int:
     """Return the share expected to sample `target` members, given that `share` sampled `joined`."""
-    correction = (target + OVERSAMPLING * target**0.5) / max(1, joined)
+    correction = _oversampled(target) / max(1, joined)
     return max(1, min(NUM_POSITIONS, int(share * correction**SHARE_SMOOTHING)))
+
+
+def _oversampled(target: int) -> float:
+    return target + OVERSAMPLING * math.sqrt(target)

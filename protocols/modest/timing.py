@@ -88,13 +88,18 @@ class RoundTiming:
         """Return when this node replaces the aggregator. Trainers act before idle members."""
         if state.is_aggregator:
             return math.inf
+        if state.round.is_last:
+            return self._rest_takeover_at(state)
+        if self._model.pace.have_all_stopped:
+            return self._failure_takeover_at(state)
         return min(self._failure_takeover_at(state), self._rest_takeover_at(state))
 
     def _rest_takeover_at(self, state: RoundState) -> float:
         """The round of a satisfied aggregator is probably the last before all came to rest."""
         is_fetching = self._cache.is_fetching(state.result or state.round.base)
         is_busy = is_fetching or self._local.job is not None
-        if is_busy or state.round.aggregator not in self._model.satisfied:
+        is_at_rest = state.round.is_last or state.round.aggregator in self._model.satisfied
+        if is_busy or not is_at_rest:
             return math.inf
         stagger = 1 + state.position(self._me) / NUM_POSITIONS
         wait_s = self._settings.cycle_s + stagger * self._heartbeat_timeout_s(state)

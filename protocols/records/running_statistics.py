@@ -14,6 +14,10 @@ with IID data go on measuring, until a member with other data arrives, or a devi
 A freeze is for good. A frozen layer is an affine map, and the weights around it adapt to later
 members and data, as they do in a model without normalization.
 
+In a mode without a ledger, a member measures after each merge, and nothing is frozen. It only
+serves its model with the pooled statistics, and only if the model is not far behind. In an open
+swarm it needs three records, so that no stranger can move the median alone.
+
 Source: Zhong et al. 2023, "Making Batch Normalization Great in Federated Deep Learning", arXiv
 2303.06530.
 """
@@ -29,7 +33,8 @@ from typing import Annotated, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode.protocols.api.events import Event, Pause, PauseReason, StepsTaken
+from p2pnode.protocols.api.effects import StatisticsPooled
+from p2pnode.protocols.api.events import Event, Merged, Pause, PauseReason, StepsTaken
 from p2pnode.protocols.api.jobs import Drift, PooledStatistics
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
@@ -52,6 +57,9 @@ STALE_GROWTH = 1.25
 # A member publishes again once the ledger has grown by this factor, or it has published this much.
 REFRESH_GROWTH = 1.1
 UPDATE_BYTES_PER_RECORD_BYTE = 5
+NUMBERS_PER_STEP = 64  # Leaves numbers for the merges that follow the last step.
+OPEN_AUTHORS_MIN = 3
+OUTDATED_GROWTH = 2  # Statistics of models that are this many times as old don't fit. Not tuned.
 
 CHANNEL_BYTES = 8  # A mean and a variance; see `PooledStatistics`.
 PART_BYTES = 1024 * CHANNEL_BYTES
@@ -66,7 +74,8 @@ class MeasuredPart:
     """A slice of the running statistics that `author` has measured.
 
     Attributes:
-        number: The number of entries in its ledger at that time.
+        number: The number of entries in its ledger at that time, or else its model's age times
+            `NUMBERS_PER_STEP`.
         is_final: True if it was measured for the freeze.
     """
 
@@ -101,11 +110,17 @@ RUNNING_STATISTICS = RecordType(
 
 @dataclass(frozen=True, slots=True)
 class RunningStatisticsSettings:
-    """The number of channels whose running statistics are shared, up to `CHANNELS_MAX`."""
+    """Settings of `RunningStatisticsMode`.
+
+    Attributes:
+        channels: The number of channels whose running statistics are shared, up to `CHANNELS_MAX`.
+        has_ledger: False in a mode that exchanges models.
+    """
 
     mode: ClassVar[str] = "running_statistics"
 
     channels: int = 1
+    has_ledger: bool = True
 
 
 def pool(measurements: Sequence[bytes]) -> bytes:
@@ -125,11 +140,13 @@ def pool(measurements: Sequence[bytes]) -> bytes:
 class RunningStatisticsMode(RecordStore[MeasuredPart]):
     """Publishes this node's running statistics, and keeps `ModelState.statistics` up to date."""
 
-    events: frozenset[type] = frozenset({StepsTaken, Pause})
+    events: frozenset[type] = frozenset({StepsTaken, Merged, Pause})
 
     def __init__(self, settings: RunningStatisticsSettings, context: ModeContext) -> None:
         super().__init__(RUNNING_STATISTICS, context)
         self._model = context.model
+        self._has_ledger = settings.has_ledger
+        self._announced = PooledStatistics()
         self._size_bytes = settings.channels * CHANNEL_BYTES
         self._num_parts = math.ceil(self._size_bytes / PART_BYTES)
         self._authors_max = min(AUTHORS_MAX, TABLE_PARTS_MAX // self._num_parts - 1)
@@ -152,14 +169,22 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
                     is_final = event.may_freeze and self._is_final_due(event)
                     if is_final or self._is_record_due:
                         self._publish_own(turn.now, is_final=is_final)
+            case Merged(statistics=values) if values and _is_valid(values):
+                self._update_bytes += event.size
+                self._unpublished = values
+                if self._is_record_due:
+                    self._publish_own(turn.now)
             case Pause(paused=True) if event.reason is not PauseReason.WAITING:
                 self._publish_own(turn.now)
         self._update(turn.now)
+        self._announce(turn)
 
     def accepts(self, record: MeasuredPart) -> bool:
         size = min(PART_BYTES, self._size_bytes - record.index * PART_BYTES)
         if not size or len(record.values) != size or not _is_valid(record.values):
             raise malformed("running statistics of the wrong size, or out of range")
+        if record.is_final and not self._has_ledger:
+            raise malformed("final running statistics in a mode that never freezes them")
         better = sum(part.rank > record.rank for part in self._parts(record.index))
         return better < self._authors_max and not self._model.pace.is_frozen
 
@@ -177,7 +202,15 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
     def tick(self, turn: Turn) -> None:
         if self._seen != self._circumstances:
             self._update(turn.now)
+        self._announce(turn)
         super().tick(turn)
+
+    def _announce(self, turn: Turn) -> None:
+        """With a ledger, its jobs carry the statistics."""
+        model = self._model
+        if not self._has_ledger and model.statistics != self._announced:
+            self._announced = model.statistics
+            turn.add(StatisticsPooled(model.statistics))
 
     def save(self, state: SavedState, now: float) -> SavedState:
         return replace(state, statistics=self.signed_records())
@@ -185,9 +218,15 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
     # This node's record
 
     @property
+    def _position(self) -> int:
+        """The `MeasuredPart.number` of a measurement that is taken now."""
+        model = self._model
+        return min(VERSION_MAX, model.entries if self._has_ledger else model.age * NUMBERS_PER_STEP)
+
+    @property
     def _is_record_due(self) -> bool:
         is_cheap = self._update_bytes >= UPDATE_BYTES_PER_RECORD_BYTE * self._size_bytes
-        return is_cheap or self._model.entries >= REFRESH_GROWTH * self._number
+        return is_cheap or self._position >= REFRESH_GROWTH * self._number
 
     def _is_final_due(self, event: StepsTaken) -> bool:
         pace = self._model.pace
@@ -208,7 +247,7 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
         if not values or self._is_too_late(has_final=has_final):
             return
         is_final |= has_final
-        number = min(max([self._model.entries, *(part.number + 1 for part in own)]), VERSION_MAX)
+        number = min(max([self._position, *(part.number + 1 for part in own)]), VERSION_MAX)
         for index in range(self._num_parts):
             piece = values[index * PART_BYTES : (index + 1) * PART_BYTES]
             self.publish(MeasuredPart(self._me, index, number, is_final, piece), now)
@@ -242,7 +281,8 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
     @property
     def _circumstances(self) -> object:
         """All that `_update` depends on, besides the records."""
-        return self._model.entries, self._model.pace.partners, self._model.pace.has_stopped
+        pace = self._model.pace
+        return self._position, pace.partners, pace.has_stopped, pace.have_all_stopped
 
     def _update(self, now: float) -> None:
         model = self._model
@@ -253,6 +293,8 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
         is_frozen = model.statistics.is_frozen or all(map(self._is_complete, indices))
         chosen = [self._choose(index) for index in indices]
         if not all(chosen):
+            if not (self._has_ledger or model.pace.is_frozen):
+                model.statistics = PooledStatistics()
             return
         for index, parts in enumerate(chosen):
             if parts != self._pooled[index][0]:
@@ -268,11 +310,23 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
     def _choose(self, index: int) -> list[MeasuredPart]:
         """Return the records to pool. They are the same for all with the same table and ledger."""
         parts = self._parts(index)
+        if not self._has_ledger:
+            return self._choose_by_age(parts)
         # A number beyond the ledger would make all other records stale.
         newest = min(self._model.entries, max((part.number for part in parts), default=0))
         fresh = [part for part in parts if part.is_fresh(newest)]
         finals = self._finals(index)
         return finals if 2 * len(finals) >= len(fresh) else fresh
+
+    def _choose_by_age(self, parts: Sequence[MeasuredPart]) -> list[MeasuredPart]:
+        """All that have stopped choose the same. A minority can't make the others stale."""
+        usual = median_high([part.number for part in parts] or [0])
+        fresh = [part for part in parts if part.is_fresh(usual)]
+        is_too_old = OUTDATED_GROWTH * self._position < usual
+        if is_too_old and not self._model.pace.have_all_stopped:
+            return []
+        is_enough = len(fresh) >= OPEN_AUTHORS_MIN or not self._context.members.is_open
+        return fresh if is_enough else []
 
     @property
     def _expected(self) -> int:
@@ -288,6 +342,8 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
 
     def _is_complete(self, index: int) -> bool:
         finals = len(self._finals(index))
+        if not self._has_ledger:
+            return False
         if self._model.pace.plan:
             return finals >= self._expected or self._is_overdue(index)
         # A member that trains renews its record before that becomes stale.

@@ -30,6 +30,9 @@ class SynchronousRound:
     `mix` returns a pair: the new models, with the shape of `models` or of one row for all nodes,
     and the bytes that all nodes have sent in this round. It may keep or change the tensors.
 
+    A round has only the nodes that take part: those that are not `gone`, or a random sample of them
+    if the method has an attribute `clients` with a number.
+
     Attributes:
         number: Counts the rounds from 0.
         models: The shared, trainable parameters of all nodes, shape (nodes, parameters). Half
@@ -59,13 +62,21 @@ class SynchronousRound:
 class FedAvg:
     """A server applies SGD to the nodes' mean change, weighted by their samples.
 
-    All nodes take part in every round. Sources: McMahan et al. 2017 (arXiv 1602.05629); for the
-    momentum, Hsu et al. 2019 (arXiv 1909.06335).
+    Sources: McMahan et al. 2017 (arXiv 1602.05629); for the momentum, Hsu et al. 2019 (arXiv
+    1909.06335).
+
+    Attributes:
+        clients: The number of random nodes that train in each round. With 0, all do.
     """
 
-    def __init__(self, *, lr: float = 1.0, momentum: float = 0.0, nesterov: bool = False) -> None:
+    def __init__(
+        self, *, lr: float = 1.0, momentum: float = 0.0, nesterov: bool = False, clients: int = 0
+    ) -> None:
         if not (lr > 0 and 0 <= momentum < 1):
             raise ValueError("expected a positive lr, and a momentum from 0 to below 1")
+        if not isinstance(clients, int) or clients < 0:
+            raise ValueError("expected a number of clients, or 0 for all")
+        self.clients = clients
         self._lr = lr
         self._momentum = momentum
         self._nesterov = nesterov

@@ -52,6 +52,7 @@ class Mixer:
     ) -> None:
         self._name = name_of(spec)
         self._method = _load_method(spec)
+        self._clients: int = getattr(getattr(self._method, "__self__", None), "clients", 0)
         self._graph = graph or nx.empty_graph(len(models))
         self._rng = np.random.default_rng(seed)
         self._number = 0
@@ -65,23 +66,44 @@ class Mixer:
         self._starts = _read(self._parameters)
         self._weights = self._starts.new_tensor(samples) / sum(samples)
 
+    def choose(self, present: Sequence[int]) -> list[int]:
+        """Return the nodes that take part in the next round."""
+        if not 0 < self._clients < len(present):
+            return list(present)
+        return sorted(self._rng.choice(present, self._clients, replace=False).tolist())
+
     @torch.no_grad()
-    def mix(self) -> int:
-        """Change the models in place, and return the bytes sent. Raises `ConfigError`."""
-        shape = self._starts.shape
+    def mix(self, nodes: Sequence[int] | None = None) -> int:
+        """Change the models in place, and return the bytes sent.
+
+        Args:
+            nodes: Those that take part, by default all. A single result replaces every model.
+
+        Raises:
+            ConfigError: The method has failed.
+        """
+        nodes = list(range(len(self._models)) if nodes is None else nodes)
+        parameters = [self._parameters[node] for node in nodes]
+        is_all = len(nodes) == len(self._models)
+        weights = self._weights if is_all else self._weights[nodes] / self._weights[nodes].sum()
+        graph = self._graph
+        if not is_all:
+            graph = nx.convert_node_labels_to_integers(graph.subgraph(nodes), ordering="sorted")
+        starts = self._starts if is_all else self._starts[nodes]
+        shape = starts.shape
         ended = SynchronousRound(
             number=self._number,
-            models=_read(self._parameters),
-            starts=self._starts,
-            weights=self._weights.clone(),
-            graph=self._graph,
+            models=_read(parameters),
+            starts=starts,
+            weights=weights.clone(),
+            graph=graph,
             rng=self._rng,
         )
         with reporting_user_errors("baseline", f"baseline '{self._name}' failed"):
             result = self._method(ended)
         match result:
             case (Tensor() as mixed, sent) if mixed.shape in (shape, shape[1:]) and _is_size(sent):
-                _write(mixed, self._parameters)
+                _write(mixed, parameters if mixed.shape == shape else self._parameters)
             case _:
                 raise ConfigError(
                     f"baseline '{self._name}' must return a pair: a tensor of shape {tuple(shape)} "
@@ -93,7 +115,7 @@ class Mixer:
         self._number += 1
         if self._buffer_names:  # A step may have replaced them.
             buffers = [list(state_of(model, self._buffer_names).values()) for model in self._models]
-            _write(self._weights @ _read(buffers).to(self._weights), buffers)
+            _write(weights @ _read(buffers)[nodes].to(weights), buffers)
         return int(sent)
 
 

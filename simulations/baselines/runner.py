@@ -1,8 +1,8 @@
 """Run a baseline: each node alone, one machine with all data, or a synchronous method.
 
 Baselines use the same shards, initial weights and number of steps as the swarm. No node waits and
-nothing is lost, which favors them. Each tunes its own learning rate, because the task's may suit
-only swarms.
+no message is lost, which favors them. Each tunes its own learning rate, because the task's may suit
+only swarms. Of all faults, a method can suffer only `gone`, and it learns of each loss at once.
 
 A method starts all nodes from one model, even if the swarm's nodes start from different ones. Nodes
 keep their optimizers between rounds. Only methods spend privacy budgets.
@@ -19,10 +19,12 @@ from statistics import fmean
 
 from torch import nn
 
+from p2pnode.protocols.encoding import PLAIN
 from p2pnode.simulations.baselines.methods import DEFAULT_GRAPH
 from p2pnode.simulations.baselines.mixer import Mixer
 from p2pnode.simulations.environment.topology import draw_graph
 from p2pnode.simulations.environment.world import World
+from p2pnode.simulations.faults.schedule import schedule
 from p2pnode.simulations.result import NodePoint, Point, Result, find_failures, pack_weights
 from p2pnode.simulations.scenarios.groups import RunKeys, Workload
 from p2pnode.simulations.scenarios.scenario import Scenario
@@ -73,7 +75,10 @@ def _variant(scenario: Scenario) -> Scenario:
     """Return the scenario whose learners a baseline trains."""
     names = [*(key.name for key in fields(RunKeys)), *BASELINE_KEYS]
     values = {name: getattr(scenario, name) for name in names}
+    if scenario.has_method and scenario.gone:
+        values |= {name: getattr(scenario, name) for name in ("gone", "gone_s", "gone_per_minute")}
     values |= {"mode": "models", "merge": "Mean", "merge_tolerance": 0.0, "fidelity": "auto"}
+    values["encoding"] = PLAIN
     if scenario.steps and scenario.baseline == "pooled":
         values["steps"] = (round(fmean(islice(cycle(scenario.steps), scenario.nodes))),)
     if scenario.baseline != "alone" and not scenario.pretrain_steps:  # That gives one model too.
@@ -94,30 +99,45 @@ def _learn(scenario: Scenario, lr_factor: float, *, evaluations: int, rows: int 
     mixer = _mixer(scenario, learners, models, samples) if scenario.has_method else None
     done = [0] * len(nodes)
     sent = 0
+    position = 0  # In the longest plan.
+    present = list(nodes)
+    world = World(scenario.seed)
+    crashes = schedule(scenario, world.randomness("nemesis"))
+    victims = world.randomness("victims")
 
     def evaluate() -> Point:
-        scores = [learners.evaluate(node, learners.state(node)) for node in nodes]
-        points = [NodePoint(node, done[node], sent // len(nodes), scores[node]) for node in nodes]
-        return Point(max(done) * scenario.step_s, sent, points)
+        points = [
+            NodePoint(
+                node, done[node], sent // len(nodes), learners.evaluate(node, learners.state(node))
+            )
+            for node in present
+        ]
+        return Point(position * scenario.step_s, sent, points)
 
     series = [evaluate()]
     for number, end in enumerate(ends, 1):
-        for node, trainer in enumerate(trainers):
-            steps = plans[node] * end // longest
-            trainer.learn(steps - done[node], done[node])
-            done[node] = steps
+        while crashes and crashes[0].at <= position * scenario.step_s and len(present) > 1:
+            crashes.pop(0)
+            present.remove(victims.choice(present))
+        chosen = present if mixer is None else mixer.choose(present)
+        for node in chosen:
+            age = plans[node] * position // longest
+            steps = plans[node] * end // longest - age
+            trainers[node].learn(steps, age)
+            done[node] += steps
+        position = end
         if mixer is not None:
-            sent += mixer.mix()
+            sent += mixer.mix(chosen)
         if number % math.ceil(len(ends) / evaluations) == 0 or end == longest:
             series.append(evaluate())
     return Result(
         scenario=scenario,
         wall_seconds=0.0,
-        nodes=len(nodes),
+        nodes=len(present),
         bytes=sent,
         series=series,
         failures=find_failures(scenario, series, has_run_ended=True),
-        weights=pack_weights(enumerate(map(learners.state, nodes)))
+        weights=pack_weights((node, learners.state(node)) for node in present)
         if scenario.keep_weights
         else {},
         lr_factor=lr_factor,
@@ -143,7 +163,7 @@ def _mixer(
     if graph is None:
         graph = draw_graph("k_regular", nodes, min(scenario.degree, nodes - 1), seed)
         graph.name = DEFAULT_GRAPH
-    names = [*learners.shared(0), *learners.statistics_names(0)]
+    names = [*learners.shared(0), *sorted(learners.statistics(0).names)]
     return Mixer(
         scenario.baseline, models, samples, names=names, graph=graph, seed=world.seed("method")
     )

@@ -92,6 +92,7 @@ def make_plan(
 
 def _baseline_arms(specs: Values, arms: Sequence[Arm]) -> Iterator[tuple[Arm, list[str]]]:
     """Arms with the same data, model, graph and pace share their baselines."""
+    arms = [arm for arm in arms if not arm.scenarios[0].baseline]
     workloads = [[getattr(arm.scenarios[0], key) for key in BASELINE_KEYS] for arm in arms]
     groups: dict[int, list[Arm]] = {}
     for arm, workload in zip(arms, workloads, strict=True):

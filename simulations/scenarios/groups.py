@@ -12,7 +12,7 @@ from typing import Any
 from p2pnode.config.learning import OUTER_STEPS
 from p2pnode.config.privacy import EXAMPLE, Private
 from p2pnode.config.swarm_mode import DEFAULT_MODE
-from p2pnode.protocols.encoding import ENCODINGS
+from p2pnode.protocols.encoding import AUTO, ENCODINGS
 from p2pnode.protocols.merging import RULES
 from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.simulations.scenarios.keys import as_in_daemon, fraction, key, number, one_of
@@ -67,7 +67,7 @@ class RunKeys:
     seed: int = number(1, "The same seed gives the same run.", high=2**63 - 1)
     seconds: float = number(60.0, "Duration.", low=0.001)
     evaluate_s: float = number(5.0, "Interval between evaluations.", low=0.001)
-    quiet_s: float = number(0.0, "Ledger modes stop learning this long before the end.")
+    quiet_s: float = number(0.0, "Nodes stop training this long before the end, as after `finish`.")
     target_accuracy: float = fraction(0.0, "The run fails if it ends below this mean accuracy.")
     fidelity: str = one_of(
         ("auto", "faithful", "fast"),
@@ -103,7 +103,9 @@ class Workload:
     shift: str = one_of(("", "rotated", "inverted"), "Changes all images after pretraining.")
     same_init: bool = key(True, "Whether all nodes have the same initial weights.")
     hidden: tuple[int, ...] = key((), "Widths of an MLP that replaces the task's model.")
-    convolutional: bool = key(False, "Whether a small CNN replaces the task's model.")
+    convolutional: bool = key(
+        False, "Whether a small CNN replaces the task's model, or LeNet with `hidden` as its head."
+    )
     pretrain_steps: int = number(0, "All nodes start from one model, trained on all data.")
     lr: float = number(0.0, "SGD with this rate replaces the task's optimizer.", high=100)
     momentum: float = number(0.0, "Of that SGD.", high=0.9999)
@@ -133,7 +135,7 @@ class Merging:
     """Modes that exchange models."""
 
     merge: Code = one_of(RULES, "The merge rule.")
-    encoding: str = one_of(ENCODINGS, "The wire encoding of models.")
+    encoding: str = one_of((AUTO, *ENCODINGS), "The wire encoding of models, as in a daemon.")
     fan_out: int = number(2, "Peers that are offered each model.", low=1)
     merge_inputs_max: int = number(4, "Received models per merge.", low=1)
     self_weight: float = number(0.0, "The local model's share. 0 weights it by age.", high=0.9999)
@@ -213,6 +215,9 @@ class Churn:
         0.0, "A disaster takes this fraction of the nodes: those with the most links.", high=0.99
     )
     disaster_s: float = number(0.0, "When it happens.")
+    without_data: float = number(
+        0.0, "This fraction of the nodes only passes models on: those with most links.", high=0.99
+    )
 
 
 @dataclass(frozen=True, kw_only=True)

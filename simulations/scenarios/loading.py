@@ -14,7 +14,7 @@ import networkx as nx
 from p2pnode.config.config import modes_using
 from p2pnode.config.learning import MERGING_MODES
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
-from p2pnode.protocols.encoding import PLAIN
+from p2pnode.protocols.encoding import AUTO
 from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.simulations.scenarios.groups import DETAILS, Merging, Scalars
 from p2pnode.simulations.scenarios.keys import Values, convert, takes_code
@@ -57,7 +57,7 @@ class ScenarioFile:
         values = self.values
         new_mode = LEARNING_MODES.get(str(overrides.get("mode")))
         if new_mode and not new_mode.exchanges_models:
-            values = values | {"encoding": PLAIN}  # The file's was meant for its own mode.
+            values = values | {"encoding": AUTO}  # The file's was meant for its own mode.
         if overrides.get("steps") or overrides.get("epochs"):  # They replace the file's ending.
             values = values | {"steps": (), "epochs": 0, "quiet_s": 0.0}
         return build(merged(values, overrides))

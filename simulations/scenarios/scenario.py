@@ -11,7 +11,7 @@ from itertools import pairwise
 
 from p2pnode.config.learning import AVERAGE
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean, with_hints
-from p2pnode.protocols.encoding import PLAIN
+from p2pnode.protocols.encoding import AUTO, PLAIN
 from p2pnode.protocols.learning_mode import ModeSettings
 from p2pnode.protocols.modes import LEARNING_MODES, base_mode
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
@@ -216,10 +216,11 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
             "repair",
             with_hints("the overlay repairs itself", "set a fixed topology", "leave out repair"),
         )
-    if scenario.hidden and scenario.convolutional:
+    has_hubs = scenario.mode == "models" and scenario.topology != "overlay"
+    if scenario.without_data and (scenario.merge_tolerance or scenario.is_planned or not has_hubs):
         yield (
-            "convolutional",
-            with_hints("hidden and convolutional both replace the model", "leave one out"),
+            "without_data",
+            "without_data needs mode=models, a fixed topology, merge_tolerance=0, and no plan.",
         )
     if scenario.with_ledger and not (scenario.same_init or scenario.pretrain_steps):
         yield (
@@ -228,7 +229,7 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
                 "a ledger needs equal initial weights", "set same_init=true or pretrain_steps"
             ),
         )
-    if scenario.with_ledger and scenario.encoding != PLAIN:
+    if scenario.with_ledger and scenario.encoding not in (AUTO, PLAIN):
         yield "encoding", with_hints("the ledger modes don't send models", "leave out encoding")
     if scenario.mode == "scalars" and scenario.device != "cpu":
         yield "device", with_hints("scalars mode is simulated on the CPU", "leave out device")
@@ -303,7 +304,9 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
             "disjoint_classes",
             with_hints("baselines have no islands", "skew the classes with alpha instead"),
         )
-    if scenario.has_method and (keys := scenario.fault_keys):
+    keeps_nodes = str(scenario.baseline).startswith(("sgp", "choco"))  # They have a state per node.
+    keys = [key for key in scenario.fault_keys if keeps_nodes or key != "gone"]
+    if scenario.has_method and keys:
         yield (
             keys[0],
             with_hints(

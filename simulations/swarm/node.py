@@ -23,6 +23,7 @@ from p2pnode.protocols.api.effects import (
     SaveSum,
     Send,
     SendBlob,
+    StatisticsPooled,
     StoreRecord,
     TakeSteps,
     TrainModel,
@@ -39,7 +40,7 @@ from p2pnode.protocols.api.events import (
     SaveRequested,
     Tick,
 )
-from p2pnode.protocols.api.jobs import LedgerJob, StepsTaken
+from p2pnode.protocols.api.jobs import LedgerJob, PooledStatistics, StepsTaken
 from p2pnode.protocols.api.saved_state import encode_saved_state
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.encoding.tensors import State
@@ -129,6 +130,7 @@ class SimulatedNode:
         self._ticks = 0
         self._presented = self._store_model(environment.trainers.blob(index))
         self._is_merged = False
+        self.statistics = PooledStatistics()  # Only without a ledger.
         self.ledger_jobs: SimulatedLedgerJobs | None = None  # Only in the ledger modes.
         self.core: Core
         self._handle: Handler
@@ -230,6 +232,9 @@ class SimulatedNode:
                 blobs = {each.digest: self.blobs[each.digest].data for each in inputs}
                 merged = environment.trainers.merge(self.index, effect, blobs)
                 self._start_job(environment.scenario.merge_s, lambda: self._merged(*merged()))
+            case StatisticsPooled(statistics):
+                self.statistics = statistics
+                environment.trainers.use_statistics(self.index, statistics)
             case _ if isinstance(effect, LedgerJob):
                 self._start_ledger_job(effect)
             case AppendLedger() | TrimLedger() if self.ledger_jobs is not None:

@@ -13,9 +13,9 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-from p2pnode.protocols.api.events import Join, Pause, PauseReason
-from p2pnode.protocols.api.model_state import ModelState
-from p2pnode.protocols.api.phases import Phase
+from p2pnode.protocols.api.events import Join, PaceSet, Pause, PauseReason
+from p2pnode.protocols.api.model_state import OPEN_ENDED, ModelState, Pace
+from p2pnode.protocols.api.phases import EndReason, Phase
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.core.status import CoreStatus
@@ -71,6 +71,8 @@ class SimulatedSwarm:
         self.slow_nodes = frozenset(
             self._world.randomness("gray").sample(range(identities), num_slow)
         )
+        by_links = sorted(range(len(self.graph)), key=lambda each: -len(self.graph[each]))
+        self.without_data = frozenset(by_links[: round(scenario.without_data * len(by_links))])
         self._schema = environment.learners.digest
         code = environment.learners.code
         self._mode = scenario.mode_settings("" if code is None else code.name)
@@ -93,12 +95,10 @@ class SimulatedSwarm:
         self._collusion = (
             Collusion(Attack(scenario.attack), environment, attackers) if scenario.attack else None
         )
-        # When nodes stop learning, so that their ledgers can converge.
-        self.quiet_at = (
-            scenario.seconds - scenario.quiet_s
-            if scenario.quiet_s and code is not None
-            else math.inf
-        )
+        # When nodes stop training, so that their models can converge.
+        self.quiet_at = scenario.seconds - scenario.quiet_s if scenario.quiet_s else math.inf
+        self._have_all_stopped = False
+        self._channels = 0 if code is not None else environment.learners.statistics(0).channels
         self.observer = Observer[SimulatedNode]()
 
     # --- start ------------------------------------------------------------------------------------
@@ -138,8 +138,8 @@ class SimulatedSwarm:
                 model.local.skip_to(earlier_steps)
         core = self._make_core(node, incarnation)
         node.start(core, self._byzantine_handler(node, core))
-        if self._world.now >= self.quiet_at:
-            node.handle(Pause(True, PauseReason.WAITING))
+        if self._have_all_stopped:
+            self._stop_training(node)
         if index >= len(self.graph):
             others = [other for other in scenario.bootstrap_nodes if other != index]
             node.handle(Join(tuple(self._contacts[other].addresses[0] for other in others)))
@@ -167,6 +167,8 @@ class SimulatedSwarm:
             modes.append(self._progress_settings(index))
         if node.ledger_jobs is not None and (channels := node.ledger_jobs.model.learner.channels):
             modes.append(RunningStatisticsSettings(channels))
+        elif self._channels:
+            modes.append(RunningStatisticsSettings(self._channels, has_ledger=False))
         settings = CoreSettings(
             swarm=SWARM,
             schema=self._schema,
@@ -182,6 +184,7 @@ class SimulatedSwarm:
             age=saved.age,
             steps=self._earlier_steps[index] if is_paced else saved.steps,
             sequence=incarnation << 32,
+            pace=self._pace(index),
         )
         core_state = node.disk.saved_state(environment.limits)
         if self._scenario.with_ledger:
@@ -199,6 +202,16 @@ class SimulatedSwarm:
             leaf_of=environment.blob_cache.leaf_of,
             roster=None if self._members is None else self._members.roster(node.disk.records),
         )
+
+    def _pace(self, index: int) -> Pace:
+        """Without a ledger, the swarm stands in for the progress records, which are costly."""
+        if self._scenario.with_ledger:
+            return OPEN_ENDED
+        plan = self._environment.trainers.plan(index)
+        pace = Pace(plan=plan, steps_max=0 if index in self.without_data else plan or math.inf)
+        if self._have_all_stopped and index not in self.byzantine:  # Attackers go on.
+            return replace(pace, end_reason=EndReason.DONE, have_all_stopped=True)
+        return pace
 
     def _progress_settings(self, index: int) -> ProgressSettings:
         scenario = self._scenario
@@ -268,10 +281,27 @@ class SimulatedSwarm:
             self._world.after(SHUTDOWN_S, partial(node.stop, silent=False))
         self._world.at(returns_at, partial(self.start, index))
 
-    def pause(self) -> None:
-        """Pause learning on all nodes."""
+    def stop_training(self) -> None:
+        """End the training on all nodes, as `finish` does."""
+        self._have_all_stopped = True
         for _, node in sorted(self.nodes.items()):
+            self._stop_training(node)
+
+    def _stop_training(self, node: SimulatedNode) -> None:
+        if self._scenario.with_ledger:
             node.handle(Pause(True, PauseReason.WAITING))
+        else:
+            node.handle(PaceSet(self._pace(node.index)))
+
+    def follow_plans(self) -> None:
+        """Without a ledger, end the training once all nodes that are up have taken their steps."""
+        plan = self._environment.trainers.plan
+        is_done = all(
+            status.has_finished or status.steps >= plan(node.index)
+            for node, status in self.statuses()
+        )
+        if is_done and len(self.nodes) >= self._scenario.nodes and not self._have_all_stopped:
+            self.stop_training()
 
     # --- inspection -------------------------------------------------------------------------------
 
@@ -289,9 +319,9 @@ class SimulatedSwarm:
         scenario = self._scenario
         if not (scenario.is_planned and self.alive):
             return False
-        if not scenario.with_ledger:  # A further round merges the last steps.
-            beyond = (node.steps_done - node.steps_max for node in self.alive)
-            return len(self.nodes) >= scenario.nodes and min(beyond) >= scenario.local_steps
+        if not scenario.with_ledger:
+            agree = self._have_all_stopped and len({node.statistics for node in self.alive}) == 1
+            return agree and all(status.may_end for _, status in self.statuses())
         return all(
             (progress := status.of(ProgressStatus)) is not None
             and progress.pace.phase is Phase.OVER
@@ -302,7 +332,7 @@ class SimulatedSwarm:
 
     def steps(self, node: SimulatedNode) -> int:
         """Return a node's local steps. In `scalars` mode, each gradient is a step."""
-        if not (self._scenario.with_ledger or self._scenario.is_planned):
+        if not self._scenario.with_ledger:
             steps = node.core.status(self._world.now).steps
         else:
             steps = self._earlier_steps[node.index] + node.steps_done

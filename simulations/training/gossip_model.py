@@ -19,7 +19,8 @@ from p2pnode.learning.files.model_files import load_state
 from p2pnode.learning.forward import holding
 from p2pnode.learning.models import ModelsLearner
 from p2pnode.learning.privacy.budget import Budget
-from p2pnode.protocols.api.jobs import Merge, Merged
+from p2pnode.learning.running_statistics import RunningStatistics
+from p2pnode.protocols.api.jobs import Merge, Merged, PooledStatistics
 from p2pnode.protocols.encoding.base import Encoding
 from p2pnode.protocols.encoding.tensors import Model, Schema, State, state_of
 from p2pnode.protocols.merging.base import ModelReader
@@ -80,6 +81,7 @@ class GossipModel:
         settings: Name the merge rule and its checks. A `merge_tolerance` of 0 accepts every merge.
         rng: Determines the order of the training samples.
         budget: The privacy budget, if there is one.
+        statistics: Those of the task's model.
     """
 
     def __init__(
@@ -90,6 +92,7 @@ class GossipModel:
         settings: TrainerSettings,
         rng: np.random.Generator,
         budget: Budget | None,
+        statistics: RunningStatistics,
     ) -> None:
         self._data = data
         self._settings = settings
@@ -102,7 +105,7 @@ class GossipModel:
             self._signals = _NoValidation(data, settings, _no_beat)
         shared = state_of(data.task.model, {spec.name for spec in schema.tensors})
         self._offered = _OfferedBytes(schema, encoding, shared)
-        self._host = TaskMerges(self._local, self._signals, self._offered, _no_beat)
+        self._host = TaskMerges(self._local, self._signals, self._offered, statistics, _no_beat)
         self._learner = ModelsLearner(self._host, settings, _no_beat)
 
     def train(self, steps: int, age: int) -> tuple[float, bytes]:
@@ -115,6 +118,14 @@ class GossipModel:
         result = self._learner.merge(job)
         self._offered.received = {}
         return result, self._offered.data
+
+    def use_statistics(self, pooled: PooledStatistics) -> None:
+        """Serve the model with these running statistics."""
+        self._host.statistics.receive(pooled)
+
+    def pooled_buffers(self) -> State:
+        """Return the buffers in which the served model differs from the one in training."""
+        return self._host.statistics.pooled_buffers()
 
     def restart(self, blob: bytes) -> None:
         """Continue from an encoded model, with a fresh optimizer and no history of merges."""

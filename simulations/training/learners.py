@@ -31,7 +31,7 @@ from p2pnode.learning.random_state import seed_python_and_numpy
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.learning.sharing import shared_buffer_names
 from p2pnode.protocols.api.settings import swarm_digest
-from p2pnode.protocols.encoding import encoding_named, tensors, with_encoding
+from p2pnode.protocols.encoding import encoding_named, settled, tensors, with_encoding
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.protocols.registry import is_user_code
@@ -99,7 +99,7 @@ class Learners:
         torch.set_num_threads(scenario.threads)
         torch.manual_seed(world.seed("torch"))  # For dropout and other random layers.
         seed_python_and_numpy(world.seed("transforms"))
-        self._encoding = encoding_named(scenario.encoding)
+        self._encoding = encoding_named(settled(scenario.encoding, scenario.base_mode))
         nodes = range(first, first + rows)
         builder = TaskBuilder(scenario, world, self.device, lr_factor)
         tasks = self._build_tasks(builder, nodes)
@@ -238,11 +238,11 @@ class Learners:
         """Return the part of `state` that peers receive."""
         return tensors.state_of(self._tasks[row].model, self._names)
 
-    def statistics_names(self, row: int) -> list[str]:
-        """Return the names of the running statistics that members pool, such as BatchNorm's."""
+    def statistics(self, row: int) -> RunningStatistics:
+        """Return a new view of the running statistics that members pool, such as BatchNorm's."""
         task = self._tasks[row]
         buffer_names = shared_buffer_names(task.model, task.share, self._names)
-        return sorted(RunningStatistics(task.model, buffer_names).names)
+        return RunningStatistics(task.model, buffer_names)
 
     def blob(self, row: int) -> bytes:
         """Return `shared` in encoded form."""
@@ -280,6 +280,7 @@ class Learners:
             settings,
             self._order(row),
             self._budgets[row],
+            self.statistics(row),
         )
 
     def _local_data(self, row: int) -> UnrestrictedData:
@@ -336,13 +337,9 @@ class Learners:
         return scenario.epochs * max(1, self.samples(row) // (task.batch_size * task.accumulate))
 
     def steps_max(self, row: int) -> float:
-        """Return the steps after which the driver must stop a node's training, or infinity.
-
-        That is its privacy budget, or its plan in a mode that has no planned runs.
-        """
+        """Return the steps after which the driver must stop a node's training, or infinity."""
         budget = self._budgets[row]
-        plan = self.plan(row) if self.code is None else 0
-        return min(plan or math.inf, math.inf if budget is None else budget.private.steps)
+        return math.inf if budget is None else budget.private.steps
 
     def decode(self, data: bytes) -> State:
         """Decode a received model."""

@@ -51,6 +51,30 @@ def convolutional(inputs: int, outputs: int) -> nn.Sequential:
     )
 
 
+def lenet(inputs: int, hidden: Sequence[int], outputs: int) -> nn.Sequential:
+    """Build LeNet-5 (LeCun et al. 1998) with ReLU and max pooling. Its `hidden` is (120, 84).
+
+    Raises:
+        ConfigError: The images are not square, or have fewer than 12 x 12 pixels.
+    """
+    side = _side_length(inputs)
+    grid = (side // 2 - 4) // 2
+    if grid < 1:
+        raise ConfigError(
+            f"images of {side} x {side} pixels are too small for LeNet",
+            "leave out hidden or convolutional",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="convolutional",
+        )
+    return nn.Sequential(
+        nn.Flatten(),
+        nn.Unflatten(1, (1, side, side)),
+        *(nn.Conv2d(1, 6, 5, padding=2), nn.ReLU(), nn.MaxPool2d(2)),
+        *(nn.Conv2d(6, 16, 5), nn.ReLU(), nn.MaxPool2d(2)),
+        *multilayer_perceptron(16 * grid * grid, hidden, outputs),
+    )
+
+
 def shift_named(name: str, images: Tensor) -> Shift:
     """Return the distribution shift called `name`. `images` provides the shape and value range."""
     if name == "rotated":

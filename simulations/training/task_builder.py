@@ -32,6 +32,7 @@ from p2pnode.simulations.training.data import (
 from p2pnode.simulations.training.networks import (
     Shift,
     convolutional,
+    lenet,
     multilayer_perceptron,
     shift_named,
 )
@@ -226,6 +227,8 @@ class TaskBuilder:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(init)
             outputs = _count_classes(task, targets, "hidden")
+            if self._scenario.convolutional and self._scenario.hidden:
+                return lenet(inputs[0].numel(), self._scenario.hidden, outputs)
             if self._scenario.convolutional:
                 return convolutional(inputs[0].numel(), outputs)
             return multilayer_perceptron(inputs[0].numel(), self._scenario.hidden, outputs)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
-from p2pnode.protocols.api.jobs import Merge, Merged
+from p2pnode.protocols.api.jobs import Merge, Merged, PooledStatistics
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
@@ -49,9 +49,13 @@ class TrainerShard:
         """Call a method of a row's `GossipModel`."""
         return getattr(self._models[row], method)(*arguments)
 
+    def whole(self, row: int, blob: bytes) -> State:
+        """Return an encoded model with all tensors, as the row's node would serve it."""
+        return self._learners.whole(row, blob) | self._models[row].pooled_buffers()
+
     def evaluate(self, row: int, blob: bytes) -> Score:
         """Score an encoded model on the test data."""
-        return self._learners.evaluate(row, self._learners.whole(row, blob))
+        return self._learners.evaluate(row, self.whole(row, blob))
 
 
 class Trainers:
@@ -95,7 +99,13 @@ class Trainers:
         return bytes(self._start("call_learners", node, "blob")())
 
     def whole(self, node: int, blob: bytes) -> State:
-        return dict(self._start("call_learners", node, "whole", blob)())
+        return dict(self._start("whole", node, blob)())
+
+    def plan(self, node: int) -> int:
+        return int(self._start("call_learners", node, "plan")())
+
+    def use_statistics(self, node: int, pooled: PooledStatistics) -> None:
+        self._start("call_model", node, "use_statistics", pooled)()
 
     def restart(self, node: int, blob: bytes) -> None:
         self._start("call_model", node, "restart", blob)()

@@ -22,7 +22,7 @@ from functools import lru_cache, partial
 from typing import Protocol
 
 from p2pnode.protocols.api.effects import Effect, Merge, Send
-from p2pnode.protocols.api.events import Event, Frame
+from p2pnode.protocols.api.events import Event, Frame, Merged, ModelTrained
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.gossip.mode import GossipStatus
@@ -53,6 +53,7 @@ class _NodeHistory:
     offers: dict[bytes, float] = field(default_factory=dict)
     merged: dict[tuple[PeerId, int], None] = field(default_factory=dict)  # An ordered set.
     published: dict[int, Digest] = field(default_factory=dict)
+    held: set[Digest] = field(default_factory=set)  # Its own models, and those that it has merged.
 
 
 class ModeChecks(Protocol):
@@ -122,6 +123,8 @@ class Checks:
                     self._record_offer(node, data[:-1] + MSGPACK_FALSE)
             case Frame(data=data) if len(data) > 1 and data[1] == ForwardedOffer.TYPE:
                 self._record_offer(node, data)
+            case ModelTrained(digest) | Merged(digest):
+                self._histories[node].held.add(digest)
 
     def after(self, node: int, peer: PeerId, effects: Sequence[Effect]) -> None:
         """Check the effects that an event had on a node, whose id is `peer`."""
@@ -131,9 +134,13 @@ class Checks:
             match effect:
                 case Send(data=data) if data[1] == SignedOffer.TYPE:
                     self._check_published(node, peer, data)
-                case Merge(inputs=inputs):
+                case Merge(own_weight, inputs):
+                    held = self._histories[node].held
                     for merge_input in inputs:
-                        self._check_merge(node, merge_input.digest)
+                        # A last round may return to a model, which counts no training twice.
+                        if own_weight or merge_input.digest not in held:
+                            self._check_merge(node, merge_input.digest)
+                        held.add(merge_input.digest)
 
     def check_table(self, node: int, name: str, size: int, bound: int) -> None:
         """Check S4 for one table."""

@@ -32,6 +32,7 @@ SMALL = (
     "degree=4",
     "local_steps=5",
     "cycle_s=0",
+    "encoding=plain",
     "seconds=1.4",
     "start_s=0.1",
     "evaluate_s=10",

@@ -104,12 +104,13 @@ def test_refuses_baselines_that_would_get_other_data() -> None:
 
 @pytest.mark.slow
 def test_modes_and_methods_take_the_same_steps_on_every_node() -> None:
-    arms = {mode: {"mode": mode} for mode in ("sparse", "models", "modest")}
+    """In `modest` mode, a plan counts the steps of the shared model instead."""
+    arms = {mode: {"mode": mode} for mode in ("sparse", "models")}
     keys = UNTUNED | {"alpha": 0.5, "epochs": 4, "local_steps": 5}
     result = p2pnode.simulate(arms=arms, baselines=list(METHODS), **keys)
     ends = [runs[0].series[-1] for runs in result.runs.values()]
     [plans] = {tuple(node.steps for node in end.nodes) for end in ends}
-    assert len(ends) == 9
+    assert len(ends) == 8
     assert len(set(plans)) > 1
     assert min(end.accuracy_mean for end in ends) > 0.7
 

@@ -77,7 +77,6 @@ def make_learners(**changes: Any) -> Learners:
         ({"mode": "scalar"}, ErrorCode.UNKNOWN_NAME, "mode"),
         ({"same_init": False}, ErrorCode.CONFLICTING_SETTINGS, "same_init"),
         ({"shift": "mirrored"}, ErrorCode.UNKNOWN_NAME, "shift"),
-        ({"convolutional": True}, ErrorCode.CONFLICTING_SETTINGS, "convolutional"),
         ({"garblers": 2, "equivocators": 2}, ErrorCode.CONFLICTING_SETTINGS, "nodes"),
     ],
 )

@@ -140,6 +140,7 @@ class JobRunner:
         steps = job.steps
         if self._adapts_steps:
             steps = self._round_length.choose(steps, model_size=progress.model_size)
+            steps = int(min(steps, job.steps_max))
         result = await self._trainer.ask(TrainModel(steps, job.age))
 
         learning_s = result.learning_s or result.seconds

@@ -138,7 +138,8 @@ def plan_learning(
     if config.share_status:
         modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
     if ready.channels:
-        modes.append(RunningStatisticsSettings(ready.channels))
+        has_ledger = not config.mode_spec.exchanges_models
+        modes.append(RunningStatisticsSettings(ready.channels, has_ledger))
         outline = (*outline, f"{STATISTICS} {ready.channels}")
         schema = with_encoding(schema, outline[-1])
     limits = config.bounds

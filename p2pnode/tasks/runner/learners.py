@@ -90,5 +90,5 @@ def make_learner(
             return ScalarsLearner(host, model, store, batches, interrupt, host.count_step)
         case _:
             return ModelsLearner(
-                TaskMerges(host.local, host.signals, offered, beat), settings, beat
+                TaskMerges(host.local, host.signals, offered, host.statistics, beat), settings, beat
             )

@@ -215,7 +215,7 @@ class TaskSession(Session):
             signals,
             shared_names,
             directory=blobs.parent,
-            buffer_names=buffer_names if learner_type.has_local_model else (),
+            buffer_names=buffer_names if uses_gradients else (),
             measures_statistics=uses_gradients,
         )
         self.learner = make_learner(

@@ -14,6 +14,7 @@ import torch
 from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.model_files import load_state
 from p2pnode.learning.forward import remember
+from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.protocols.encoding.tensors import Model, State, parameters_of, state_of
 from p2pnode.protocols.merging.base import ModelReader
 from p2pnode.tasks.running_statistics import tracked_statistics
@@ -26,8 +27,14 @@ class TaskMerges:
     """The `MergeHost` of a task. Undocumented methods are described there."""
 
     def __init__(
-        self, local: Steps, signals: DataSignals, offered: OfferedModel, beat: Callable[[], None]
+        self,
+        local: Steps,
+        signals: DataSignals,
+        offered: OfferedModel,
+        statistics: RunningStatistics,
+        beat: Callable[[], None],
     ) -> None:
+        self.statistics = statistics
         self.offered = offered
         self.published_steps = local.steps
         self.is_private = signals.is_private
@@ -47,6 +54,9 @@ class TaskMerges:
     def publish(self) -> None:
         self.keep()
         self.published_steps = self._local.steps
+
+    def measured_statistics(self) -> bytes:
+        return self.statistics.read() if self._signals.can_validate() else b""
 
     def untrained_loss(self) -> float:
         return self._signals.untrained_loss()

@@ -3,7 +3,8 @@
 The ledger's mode and this one meet in the core's `ModelState`. That mode writes how far training
 is, and this one writes the `Pace`. In an open-ended run, a record is published only when a member's
 activity changes or its steps have grown by half, until the swarm's creator ends the run. All then
-finish as in a planned run. Without a ledger, they agree only that the run is over.
+finish as in a planned run. Without a ledger, nobody keeps pace, and the learning mode says when its
+model is ready for the end.
 
 A run has one kind, and the record of a member that needs the other kind never counts. A member that
 only evaluates takes the kind from the first that trains, unless that could be any stranger.
@@ -95,7 +96,6 @@ RECEIPT_TOKEN = (1 << 32) - 1  # Of the ping that follows a frozen record.
 STEPS_GROWTH = 1.5  # In an open-ended run, so that a member that dies gets most of its credit.
 LATECOMER_WAIT_S = 30.0  # After the restart of a finished run, for members that missed its end.
 RECONNECT_WAIT_S = 10.0  # At the end, if a link has broken before any peer knew of that. Not tuned.
-NO_LEDGER = b"none"  # What all members state in a mode that exchanges models.
 
 PROGRESS = RecordType(
     kind=RecordKind.PROGRESS,
@@ -174,9 +174,6 @@ class ProgressMode(RecordStore[ProgressRecord]):
         super().__init__(PROGRESS, context)
         self._settings = settings
         self._model = context.model
-        if not settings.has_ledger:
-            self._model.ledger = NO_LEDGER
-            self._model.has_finished = True  # It owes no last update.
         activity = Activity.TRAINING if settings.trains else Activity.EVALUATING
         self._own = ProgressRecord(
             author=self._me,
@@ -208,7 +205,13 @@ class ProgressMode(RecordStore[ProgressRecord]):
         for record in saved.records:
             self._restore(record)
         self._gradients = GradientExchange(settings.gradient_bytes, context)
-        self._pacing = Pacing(self._own, self._attendance, self._gradients, self._model.parameters)
+        self._pacing = Pacing(
+            self._own,
+            self._attendance,
+            self._gradients,
+            self._model.parameters,
+            has_ledger=settings.has_ledger,
+        )
         heartbeat_s = settings.patience_s / HEARTBEATS_PER_PATIENCE
         self._heartbeat_s = min(HEARTBEAT_S_MAX, max(HEARTBEAT_S_MIN, heartbeat_s))
 
@@ -304,7 +307,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
                 self._late_steps = min(steps, STEPS_MAX)
             case StepsTaken() if not own.is_frozen:
                 self._on_trained(event)
-            case ModelTrained(steps=steps) if not own.is_finished:
+            case ModelTrained(steps=steps) if not own.is_frozen:
                 self._count_open_steps(own.steps + steps, is_published=steps > 0)
             case MeanCalled() | DigestStated() if own.end_reason is EndReason.MISSED:
                 self._collective.recall(own, event, self._late_steps, turn)
@@ -557,7 +560,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             now,
             creator=context.members.creator,
             linked=context.active,
-            is_publishing=self._own.trains and not self._model.has_finished,
+            is_publishing=self._is_publishing,
         )
         units = math.ceil(pacing.known_position * POSITION_UNITS)
         if units != self._own.run_position_units:
@@ -597,7 +600,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
             return replace(own, end_reason=EndReason.MISSED, steps=own.published_steps)
         if self._model.is_held:
             return replace(own, end_reason=EndReason.BUDGET_SPENT, call=())
-        if own.is_daemon and own.steps >= own.plan:
+        is_cut_short = self._model.has_finished and not self._settings.has_ledger
+        if own.is_daemon and (own.steps >= own.plan or is_cut_short):
             return replace(own, end_reason=EndReason.DONE)
         return own
 
@@ -634,7 +638,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             states_ledger = self._phase in (Phase.AGREEING, Phase.DESERTED, Phase.FROZEN)
             self._own = replace(
                 self._own,
-                ledger=self._model.shared_digest if states_ledger else b"",
+                ledger=self._shared_digest if states_ledger else b"",
                 is_frozen=self._phase is Phase.FROZEN,
             )
         self._update_pacing(now)
@@ -681,12 +685,25 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     @property
     def _is_restored(self) -> bool:
-        return bool(self._final_ledger) and self._final_ledger == self._model.shared_digest
+        return bool(self._final_ledger) and self._final_ledger == self._shared_digest
+
+    @property
+    def _shared_digest(self) -> bytes:
+        """Without a ledger, a member that has ended the run starts from its final model."""
+        is_final = bool(self._final_ledger) and not self._settings.has_ledger
+        return self._final_ledger if is_final else self._model.shared_digest
+
+    @property
+    def _is_publishing(self) -> bool:
+        return self._own.trains and self._settings.has_ledger and not self._model.has_finished
+
+    @property
+    def _is_anyone_stepping(self) -> bool:
+        return self._own.is_stepping or self._pacing.is_anyone_stepping
 
     @property
     def _have_all_stopped(self) -> bool:
-        has_published_all = self._model.has_finished or not self._own.trains
-        has_final_ledger = self._has_end and has_published_all and bool(self._model.ledger)
+        has_final_ledger = self._has_end and not self._is_publishing and bool(self._model.ledger)
         return has_final_ledger and not self._pacing.is_anyone_stepping
 
     @property
@@ -712,6 +729,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
     def _set_pace(self, turn: Turn) -> None:
         own = self._own
         pacing = self._pacing
+        has_end = bool(pacing.longest_plan) or self._is_ending
         pace = Pace(
             kind=self._kind,
             phase=self._phase,
@@ -726,7 +744,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
             absent=tuple(sorted(pacing.absent)) if own.plan else (),
             final_sources=tuple(member.record.author for member in pacing.final_sources),
             has_quorum=self._attendance.has_quorum,
-            has_end=bool(pacing.longest_plan) or self._is_ending,
+            has_end=has_end,
+            have_all_stopped=has_end and not self._is_anyone_stepping,
             needs_all_links=own.is_stepping and self._settings.gradient_bytes > 0,
         )
         if pace != self._announced:
@@ -764,7 +783,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         )
         if without_progress != published:
             return True
-        if not own.plan or own.steps == self._published.steps:
+        if not (own.plan and self._settings.has_ledger) or own.steps == self._published.steps:
             return False
         lead = lead_max(own.position, self._pacing.longest_plan)
         distance = abs(own.position - self._published.position)

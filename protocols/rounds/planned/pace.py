@@ -14,6 +14,8 @@
 `attendance` decides who is waited for. The position can pass a member only while it is away. So a
 member accepts that the run has moved past it only if most of the members that it hears say so, and
 it had lost contact with them. A false claim thus costs a connected member only time.
+
+Without a ledger, only the quorum holds up a step, and no member has to adopt a frozen model.
 """
 
 from __future__ import annotations
@@ -62,6 +64,7 @@ class Pacing:
         attendance: The other members.
         gradients: Knows whose gradients the loop waits for.
         parameters: The size of the model, in `sparse` mode.
+        has_ledger: See the module docstring.
 
     Attributes:
         own: This member's record at the last `update`.
@@ -76,7 +79,10 @@ class Pacing:
         attendance: Attendance,
         gradients: GradientExchange,
         parameters: int,
+        *,
+        has_ledger: bool = True,
     ) -> None:
+        self._has_ledger = has_ledger
         self.own = own
         self.awaited: list[Member] = []
         self.longest_plan = own.plan
@@ -210,6 +216,8 @@ class Pacing:
     def final_sources(self) -> list[Member]:
         """The members that can pass on the final ledger, if this member has finished without it."""
         own = self.own
+        if not self._has_ledger:
+            return []
         if self._creators_ledger:
             return [] if own.is_frozen else self._holders_of(self._creators_ledger)
         voters = self._voters
@@ -262,7 +270,8 @@ class Pacing:
     @property
     def _pacemakers(self) -> list[Member]:
         """The members that nobody may lead by much. One that waits in a call holds up no step."""
-        return [each for each in self._expected if each.record.is_stepping and not each.record.call]
+        members = self._expected if self._has_ledger else []
+        return [each for each in members if each.record.is_stepping and not each.record.call]
 
     @property
     def _voters(self) -> list[Member]:
@@ -281,6 +290,8 @@ class Pacing:
     @property
     def _joins_end(self) -> bool:
         records = (member.record for member in self._attendance.members.values())
+        if not self._has_ledger:
+            return not self.own.is_stepping and any(each.is_frozen for each in records)
         return any(each.is_frozen and each.ledger == self.own.ledger for each in records)
 
     def _find_awaited(self) -> list[Member]:
@@ -334,6 +345,8 @@ class Pacing:
             agreeing = [each for each in online if each.is_heard and each.record.ledger == ledger]
             return [member for member in agreeing if not member.record.is_frozen]
         disagreeing = [member for member in online if member.record.ledger != ledger]
+        if not self._has_ledger:
+            disagreeing = [member for member in disagreeing if not member.record.is_frozen]
         if self._joins_end:
             return [member for member in disagreeing if not member.is_silent]
         return disagreeing or self._attendance.rivals(ledger)

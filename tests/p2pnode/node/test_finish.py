@@ -5,14 +5,17 @@ from __future__ import annotations
 import re
 import signal
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 import torch
 from safetensors.torch import load_file
+from torch import nn
 
+from p2pnode import Shard, Task
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import ask
-from p2pnode.status.progress import MODELS_DIFFER
+from p2pnode.tasks.digits import digits
 from tests.support.commands import command
 from tests.support.daemons import Daemon
 from tests.support.daemons import start_daemon as start_daemon
@@ -33,14 +36,14 @@ def daemon(start_daemon: Callable[..., Daemon]) -> Callable[..., Daemon]:
     return start
 
 
-def one_exported_model(*daemons: Daemon) -> dict[str, torch.Tensor]:
+def one_exported_model(*daemons: Daemon, atol: float = 0.0) -> dict[str, torch.Tensor]:
     models = []
     for each in daemons:
         assert each.process.wait(COME_S) == 0, each.log.read_text()
         path = each.directory.with_suffix(".safetensors")
         command("export", path, "--data-dir", each.directory)
         models.append(load_file(path))
-    torch.testing.assert_close(models[1:], models[:-1], rtol=0, atol=0)
+    torch.testing.assert_close(models[1:], models[:-1], rtol=0, atol=atol)
     return models[0]
 
 
@@ -74,7 +77,7 @@ def test_a_member_that_was_offline_gets_the_end_from_any_other(daemon: Start, mo
     finish = command("finish", "--data-dir", ann.directory)
     assert finish.returncode == 0
     has_ledger = mode in ("sparse", "scalars")
-    assert (MODELS_DIFFER in finish.stderr) is not has_ledger
+    assert ("with one model" in finish.stderr) is has_ledger
     for each in (ann, cat):
         assert each.process.wait(COME_S) == 0, each.log.read_text()
         assert re.search(r"trained by ann .*bob \([1-9].*cat .*bob missed", each.log.read_text())
@@ -88,6 +91,37 @@ def test_a_member_that_was_offline_gets_the_end_from_any_other(daemon: Start, mo
         one_exported_model(bob, ann)
     for each in (bob, cat):
         assert each.process.wait(COME_S) == 0, each.log.read_text()
+
+
+def normalized(shard: Shard) -> Task:
+    layers = (nn.Linear(64, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Linear(32, 10))
+    return replace(digits(shard), model=nn.Sequential(*layers))
+
+
+@pytest.mark.parametrize(("mode", "atol"), [("models", 0.03), ("modest", 0.0)])
+@pytest.mark.parametrize("steps", [0, 150], ids=["finished", "planned"])
+def test_whole_models_end_alike_and_with_pooled_statistics(
+    daemon: Start, mode: str, atol: float, steps: int
+) -> None:
+    settings = {"mode": mode, "task": f"{__name__}:normalized", "shard_count": 3, "alpha": 0.1}
+    if steps:
+        settings |= {"steps": steps, "min_members": 3}
+    ann = daemon("ann", **settings)
+    guest = settings | {"join": [ann.wait_ready()]}
+    bob, cat = daemon("bob", shard_index=1, **guest), daemon("cat", shard_index=2, **guest)
+    if not steps:
+        for each in (bob, cat):
+            each.wait_ready()
+            each.until(lambda status: status["steps"] > 50 and status["merges"] > 2)
+        ask(cat.directory, {"do": "pause"})
+        finish = command("finish", "--data-dir", ann.directory)
+        assert finish.returncode == 0
+        assert "its peers" in finish.stderr
+
+    final = one_exported_model(ann, bob, cat, atol=atol)
+    if steps and mode == "models":
+        assert "ann (150 steps), bob (150 steps), cat (150 steps)" in ann.log.read_text()
+    torch.testing.assert_close(one_exported_model(daemon("ann", **settings)), final, rtol=0, atol=0)
 
 
 def test_a_creator_that_is_cut_off_finishes_only_by_force(daemon: Start) -> None:

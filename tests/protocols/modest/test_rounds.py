@@ -96,7 +96,7 @@ def test_sampling_is_uniform_even_for_a_chosen_key() -> None:
 
 def test_share_converges_to_the_target_sample_size() -> None:
     for members in (3, 50, 1000):
-        share = first_share(10)
+        share = first_share(10, 64)
         for _ in range(20):
             share = next_share(share, round(members * share / NUM_POSITIONS), 10)
         assert (

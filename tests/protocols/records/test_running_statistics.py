@@ -15,6 +15,7 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import Drift, PooledStatistics, Terms
 from p2pnode.protocols.api.saved_state import decode_saved_state, encode_saved_state
 from p2pnode.protocols.core.core import Core
+from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.records import running_statistics
 from p2pnode.protocols.records.running_statistics import (
     CHANNELS_MAX,
@@ -28,7 +29,7 @@ from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import RecordKind, Records
 from p2pnode.protocols.wire.signatures import sign_record
-from tests.support.core import SCOPE, identity
+from tests.support.core import SCOPE, Bench, identity
 from tests.support.fake_ledgers import TINY, LedgerNode
 from tests.support.planned_loops import PLAN, POLL_S, Loop, planned_swarm, run_to_end
 from tests.support.swarm import Swarm
@@ -350,3 +351,18 @@ def test_one_device_cannot_freeze_the_others_at_its_own_values() -> None:
     run_to_step(swarm, 100)
     assert swarm[0].pooled.is_frozen
     assert np.frombuffer(swarm[0].pooled.values, "<f4")[0] == 1.5
+
+
+@pytest.mark.parametrize("honest", [1, 2])
+def test_one_stranger_cannot_spoil_the_statistics_of_a_whole_model(honest: int) -> None:
+    modes = (GossipSettings(), RunningStatisticsSettings(1, has_ledger=False))
+    bench = Bench(modes=modes, roster=None)
+    values = [packed((1e9, 1e9)), *(packed((number, 1)) for number in range(honest))]
+    for number, each in enumerate(values, 1):
+        key = identity(number)
+        part = MeasuredPart(key.peer, 0, 0, False, each)
+        bench.befriend(number)
+        bench.say(number, Records(KIND, (sign_record(key, KIND, SCOPE, part),), b""))
+    bench.wait(1)
+    served = [effect.statistics.values for effect in bench.of(fx.StatisticsPooled, bench.all)]
+    assert served == ([] if honest == 1 else [packed((1, 2))])

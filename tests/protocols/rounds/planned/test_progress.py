@@ -13,7 +13,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import Activity
-from p2pnode.protocols.api.model_state import Pace
+from p2pnode.protocols.api.model_state import NO_LEDGER, Pace
 from p2pnode.protocols.api.phases import EndReason, Phase
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.gossip.settings import GossipSettings
@@ -21,7 +21,6 @@ from p2pnode.protocols.records.store import tag_of
 from p2pnode.protocols.rounds.planned.mean import pack_values
 from p2pnode.protocols.rounds.planned.mode import (
     BURST_S,
-    NO_LEDGER,
     REPORTS_PER_S_MAX,
     ProgressMode,
     ProgressSettings,
@@ -346,6 +345,7 @@ def test_hostile_records_raise_nothing_and_every_call_returns(seed: int) -> None
 def evaluator(*, is_open: bool = False, **settings: Any) -> Bench:
     modes = (GossipSettings(), ProgressSettings(trains=False, has_ledger=False, **settings))
     bench = Bench(modes=modes, roster=None if is_open else roster_of(1, 2))
+    bench.do(ev.Pause(True, ev.PauseReason.WAITING))
     bench.befriend(1)
     return bench
 

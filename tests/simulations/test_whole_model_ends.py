@@ -1,0 +1,127 @@
+"""Swarms that exchange whole models end with one good model, and find their size."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from p2pnode import Shard, Task
+from p2pnode.protocols.api.events import Pause, PauseReason
+from p2pnode.protocols.modest.messages import Round
+from p2pnode.protocols.modest.mode import ModestMode
+from p2pnode.protocols.modest.sampling import NUM_POSITIONS
+from p2pnode.simulations.scenarios.scenario import Scenario
+from p2pnode.simulations.simulation import Simulation, run
+from p2pnode.tasks.digits import digits
+
+pytestmark = pytest.mark.slow
+
+SKEWED: dict[str, Any] = {"nodes": 16, "alpha": 0.1, "hidden": (16,), "evaluate_s": 1e6}
+# Two members may each be `AGREEING_DISTANCE` from the others.
+MODES = pytest.mark.parametrize(("mode", "spread_max"), [("models", 0.02), ("modest", 0.0)])
+
+
+def spread(simulation: Simulation) -> float:
+    """Return the largest relative distance of a node's model from that of the first node."""
+    first, *others = (
+        torch.cat([value.flatten().float() for value in node.model().values()])
+        for node in simulation.swarm.alive
+    )
+    return max(float((each - first).norm() / first.norm()) for each in others)
+
+
+def normalized(shard: Shard) -> Task:
+    layers = (nn.Linear(64, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 10))
+    return replace(digits(shard), model=nn.Sequential(*layers))
+
+
+@MODES
+def test_the_run_ends_although_members_are_gone(mode: str, spread_max: float) -> None:
+    simulation = Simulation(Scenario(mode=mode, steps=(100,), seconds=200.0, **SKEWED))
+    for index in (3, 7):
+        simulation.world.at(4.0, lambda index=index: simulation.nodes[index].stop(silent=True))  # type: ignore[misc]
+    result = simulation.run()
+    assert not result.failures
+    assert result.nodes == SKEWED["nodes"] - 2
+    assert spread(simulation) <= spread_max
+
+
+@MODES
+def test_a_swarm_at_rest_agrees_and_can_wake_again(mode: str, spread_max: float) -> None:
+    simulation = Simulation(Scenario(mode=mode, seconds=100.0, **SKEWED))
+    simulation.world.run(10.0)
+    assert spread(simulation) > 0.04
+    for node in simulation.swarm.alive:
+        node.handle(Pause(True, PauseReason.WAITING))
+    simulation.world.run(60.0)
+    assert spread(simulation) <= spread_max
+
+    messages = simulation.network.messages
+    simulation.world.run(70.0)
+    assert simulation.network.messages - messages < 10 * 10 * SKEWED["nodes"]
+    steps = simulation.nodes[5].steps_done
+    simulation.nodes[5].handle(Pause(False))
+    simulation.world.run(80.0)
+    assert simulation.nodes[5].steps_done > steps
+
+
+@MODES
+def test_members_serve_pooled_statistics(mode: str, spread_max: float) -> None:
+    keys = SKEWED | {"nodes": 6, "hidden": (), "task": normalized}
+    simulation = Simulation(Scenario(mode=mode, seconds=20.0, quiet_s=12.0, **keys))
+    simulation.run()
+    assert spread(simulation) <= spread_max
+
+
+def test_hundreds_of_members_that_start_together_form_one_chain_of_small_rounds(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    rounds = defaultdict[int, set[Round]](set)
+    enter = ModestMode._enter_round
+
+    def record(mode: ModestMode, round_: Round, *others: Any) -> None:
+        rounds[round_.number].add(round_)
+        enter(mode, round_, *others)
+
+    monkeypatch.setattr(ModestMode, "_enter_round", record)
+    nodes = 300
+    scenario = Scenario(
+        mode="modest",
+        nodes=nodes,
+        seconds=22.0,
+        hidden=(4,),
+        step_s=1.0,
+        local_steps=2,
+        alpha=0.0,
+        evaluate_s=1e6,
+        test_samples=1,
+    )
+    Simulation(scenario).run()
+    (fourth,) = rounds[4]
+    assert nodes * fourth.share / NUM_POSITIONS < 3 * scenario.trainers
+
+
+def test_hubs_without_data_pass_models_on() -> None:
+    keys = SKEWED | {"nodes": 5, "topology": "star", "merge_tolerance": 0.0, "alpha": 0.0}
+    simulation = Simulation(Scenario(mode="models", seconds=10.0, without_data=0.2, **keys))
+    (hub,) = simulation.swarm.without_data
+    points = {point.node: point for point in simulation.run().series[-1].nodes}
+    assert simulation.swarm.links(hub) == 4
+    assert points[hub].steps == 0
+    assert points[hub].score.metric > 0.8
+
+
+def test_fedavg_samples_its_clients_among_the_survivors() -> None:
+    keys = SKEWED | {"nodes": 10, "seconds": 10.0, "baseline_lr_factors": (1.0,), "alpha": 0.0}
+    whole = run(Scenario(baseline="fedavg", **keys))
+    sampled = run(Scenario(baseline="fedavg(clients=2)", gone=0.5, gone_s=1.0, **keys))
+    assert (sampled.nodes, 5 * sampled.bytes) == (5, whole.bytes)
+    assert sampled.series[-1].accuracy_min > 0.8
+    gossip = run(Scenario(baseline="dpsgd", gone=0.5, gone_s=1.0, **keys))
+    assert gossip.nodes == 5
+    assert gossip.series[-1].accuracy_min > 0.8
