@@ -153,5 +153,5 @@ def describe_distance(distance: float | None) -> str:
     if distance == math.inf:
         return "this member keeps its own model: the last one has not come, or fails on its data"
     if not distance:
-        return "this member has the same model as its peers"
+        return "this member has exactly the last model that was announced"
     return f"this member's weights were {distance:.1%} from its peers' before its last merge"

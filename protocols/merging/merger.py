@@ -149,7 +149,7 @@ class Merger:
         """Merge the valid received models, and keep the result if its loss is acceptable.
 
         If `validate` is False, any finite loss is acceptable. With a `local_weight` of 0, the only
-        received model replaces the local one.
+        received model replaces the local one; see `ValidationCheck.accepts_replacement`.
         """
         loss = math.nan
         write_error = ""
@@ -159,7 +159,13 @@ class Merger:
             nonlocal loss, write_error
             loss, current = host.replace(merged)
             is_suspect = may_evaluate and self.loss_weighting.should_evaluate(loss, current)
-            if is_suspect or not self.validation.accepts(loss, current, validate=validate):
+            if local_weight:
+                is_good = not is_suspect and self.validation.accepts(
+                    loss, current, validate=validate
+                )
+            else:
+                is_good = self.validation.accepts_replacement(loss, current)
+            if not is_good:
                 host.roll_back()
                 return False
             try:

@@ -17,6 +17,7 @@ from p2pnode.protocols.merging.comparison import SampledModel, relative_distance
 from p2pnode.protocols.merging.distance_weighting import DistanceWeighting
 
 BASELINE_UPDATE_RATE = 0.25  # Per merge. Rates from 0.125 to 0.25 refused the same honest merges.
+REPLACEMENT_TOLERANCE = 3.0  # Times the untrained loss, in addition to `limit`. Not tuned.
 RETRIES_MAX = 2  # Each retry costs a merge and an evaluation.
 # A model whose weight factor is below this is excluded from the merge, and reported.
 HARMFUL_WEIGHT_FACTOR = 0.01
@@ -72,6 +73,16 @@ class ValidationCheck:
         if math.isfinite(target):
             self.baseline += BASELINE_UPDATE_RATE * (target - self.baseline)
         return is_acceptable or (not validate and math.isfinite(merged))
+
+    def accepts_replacement(self, loss: float, current: float) -> bool:
+        """Decide whether to take a model that all members are to end with.
+
+        Only a ruined model fails. On skewed data, an honest one may be worse than the untrained.
+        """
+        allowance = (
+            REPLACEMENT_TOLERANCE * abs(self.untrained) if math.isfinite(self.untrained) else 0.0
+        )
+        return math.isfinite(loss) and loss <= self.limit(current) + allowance
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

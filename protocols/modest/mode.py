@@ -83,6 +83,7 @@ class ModestMode(LearningMode):
         self._state: RoundState | None = None
         self._wake_rule = WakeRule(context)
         self._was_paused = False
+        self._joined_at = context.now  # The current round, or after a pause in it.
 
         self._cache = ModelCache(context, settings.trainers, self._on_model_complete)
         self._local = RoundModel(context, self._cache)
@@ -185,6 +186,7 @@ class ModestMode(LearningMode):
     def _join(self, state: RoundState, turn: Turn) -> None:
         """Join the round if this node is sampled, and fetch the base model if it is needed."""
         local = self._local
+        self._joined_at = turn.now
         can_fetch = not self._paused and self._context.server.bulk
         is_willing = self._wake_rule.may_train and self._wake_rule.steps_left(state.round.age) > 0
         can_train = can_fetch and is_willing and not self._is_held
@@ -293,8 +295,8 @@ class ModestMode(LearningMode):
             return math.inf
         if self._local.last_base == state.round.base:
             return -math.inf
-        is_fetching = self._cache.is_fetching(state.round.base)
-        return math.inf if is_fetching else state.started_at + LAST_MODEL_WAIT_S
+        may_come = self._paused or self._was_paused or self._cache.is_fetching(state.round.base)
+        return math.inf if may_come else self._joined_at + LAST_MODEL_WAIT_S
 
     def _state_readiness(self, now: float) -> None:
         model = self._context.model

@@ -31,9 +31,10 @@ def outranks(round_: Round, other: Round) -> bool:
     return _rank(round_) > _rank(other)
 
 
-def _rank(round_: Round) -> tuple[int, int, bytes]:
+def _rank(round_: Round) -> tuple[int, int, int, bytes]:
+    """Of rival last rounds, as after a restart of all members, the most trained model wins."""
     position = sample_position(round_.aggregator, round_.base)
-    return round_.attempt, NUM_POSITIONS - position, round_.base
+    return round_.attempt, round_.age * round_.is_last, NUM_POSITIONS - position, round_.base
 
 
 def successors(

@@ -59,6 +59,7 @@ REFRESH_GROWTH = 1.1
 UPDATE_BYTES_PER_RECORD_BYTE = 5
 NUMBERS_PER_STEP = 64  # Leaves numbers for the merges that follow the last step.
 OPEN_AUTHORS_MIN = 3
+STALE_STEPS = 200  # Without a merge, in a mode without a ledger. Not tuned.
 OUTDATED_GROWTH = 2  # Statistics of models that are this many times as old don't fit. Not tuned.
 
 CHANNEL_BYTES = 8  # A mean and a variance; see `PooledStatistics`.
@@ -146,7 +147,7 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
         super().__init__(RUNNING_STATISTICS, context)
         self._model = context.model
         self._has_ledger = settings.has_ledger
-        self._announced = PooledStatistics()
+        self._announced: PooledStatistics | None = None  # The trainer may have a checkpoint's.
         self._size_bytes = settings.channels * CHANNEL_BYTES
         self._num_parts = math.ceil(self._size_bytes / PART_BYTES)
         self._authors_max = min(AUTHORS_MAX, TABLE_PARTS_MAX // self._num_parts - 1)
@@ -322,6 +323,10 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
         """All that have stopped choose the same. A minority can't make the others stale."""
         usual = median_high([part.number for part in parts] or [0])
         fresh = [part for part in parts if part.is_fresh(usual)]
+        newest = max((part.number for part in parts), default=0)
+        lead_max = min((STALE_GROWTH - 1) * newest, STALE_STEPS * NUMBERS_PER_STEP)
+        if self._position - newest > lead_max:  # This member trains on alone.
+            return []
         is_too_old = OUTDATED_GROWTH * self._position < usual
         if is_too_old and not self._model.pace.have_all_stopped:
             return []

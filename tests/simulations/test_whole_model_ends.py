@@ -78,6 +78,32 @@ def test_members_serve_pooled_statistics(mode: str, spread_max: float) -> None:
     assert spread(simulation) <= spread_max
 
 
+def test_a_member_that_trains_on_alone_returns_to_its_own_statistics() -> None:
+    keys = SKEWED | {"nodes": 3, "hidden": (), "task": normalized}
+    simulation = Simulation(Scenario(mode="models", seconds=60.0, **keys))
+    simulation.world.run(10.0)
+    assert simulation.nodes[0].statistics.values
+    for index in (1, 2):
+        simulation.nodes[index].stop(silent=True)
+    simulation.world.run(30.0)
+    assert not simulation.nodes[0].statistics.values
+
+
+def test_a_member_that_was_paused_for_long_still_gets_the_last_model() -> None:
+    simulation = Simulation(Scenario(mode="modest", seconds=200.0, **SKEWED | {"nodes": 4}))
+    simulation.world.run(6.0)
+    paused, *others = simulation.swarm.alive
+    paused.handle(Pause(True))
+    simulation.world.run(12.0)
+    for node in others:
+        node.handle(Pause(True, PauseReason.WAITING))
+    simulation.world.run(120.0)
+    assert not paused.core.status(120.0).may_end
+    simulation.swarm.stop_training()
+    simulation.world.run(130.0)
+    assert spread(simulation) == 0
+
+
 def test_hundreds_of_members_that_start_together_form_one_chain_of_small_rounds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -116,7 +116,7 @@ def test_whole_models_end_alike_and_with_pooled_statistics(
         ask(cat.directory, {"do": "pause"})
         finish = command("finish", "--data-dir", ann.directory)
         assert finish.returncode == 0
-        assert "its peers" in finish.stderr
+        assert re.search("from its peers|exactly the last model", finish.stderr)
 
     final = one_exported_model(ann, bob, cat, atol=atol)
     if steps and mode == "models":

@@ -202,3 +202,9 @@ def test_invalid_model_is_left_to_the_merge_rule() -> None:
         [1.0] * 3,
     )
     assert weight_factors(weighting, apart(1.0, 1), nan) == [1, 1]
+
+
+@pytest.mark.parametrize(("loss", "is_taken"), [(5.0, True), (50.0, False), (math.nan, False)])
+def test_a_last_model_is_refused_only_if_it_is_ruined(loss: float, is_taken: bool) -> None:
+    check = ValidationCheck(untrained=2.3, tolerance=1.5)
+    assert check.accepts_replacement(loss, current=0.1) is is_taken

@@ -365,4 +365,4 @@ def test_one_stranger_cannot_spoil_the_statistics_of_a_whole_model(honest: int) 
         bench.say(number, Records(KIND, (sign_record(key, KIND, SCOPE, part),), b""))
     bench.wait(1)
     served = [effect.statistics.values for effect in bench.of(fx.StatisticsPooled, bench.all)]
-    assert served == ([] if honest == 1 else [packed((1, 2))])
+    assert served[-1] == (b"" if honest == 1 else packed((1, 2)))
