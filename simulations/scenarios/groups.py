@@ -175,6 +175,9 @@ class Network:
     """Network."""
 
     topology: Code = one_of(TOPOLOGIES, "With overlay, the membership protocol finds peers.")
+    without_data: float = number(
+        0.0, "This fraction of the nodes only passes models on: those with most links.", high=0.99
+    )
     degree: int = number(
         4,
         "Links per node (k_regular), on average (erdos_renyi), or per new node (barabasi_albert).",
@@ -215,9 +218,6 @@ class Churn:
         0.0, "A disaster takes this fraction of the nodes: those with the most links.", high=0.99
     )
     disaster_s: float = number(0.0, "When it happens.")
-    without_data: float = number(
-        0.0, "This fraction of the nodes only passes models on: those with most links.", high=0.99
-    )
 
 
 @dataclass(frozen=True, kw_only=True)
