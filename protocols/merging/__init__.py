@@ -26,7 +26,6 @@ RULES: Mapping[str, str] = {
     "ClippedGossip": "p2pnode.protocols.merging.clipped_gossip:ClippedGossip",
     "FlagAggregator": "p2pnode.protocols.merging.flag_aggregator:FlagAggregator",
     "WFAgg": "p2pnode.protocols.merging.wfagg:WFAgg",
-    "AlignedDecDiff": "p2pnode.protocols.merging.aligned:aligned_decdiff",
 }
 
 

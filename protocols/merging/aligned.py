@@ -32,7 +32,6 @@ from p2pnode.protocols.encoding.tensors import (
 )
 from p2pnode.protocols.merging.assignment import Scores, assign
 from p2pnode.protocols.merging.base import LOCAL_ROLES, MergeRule, Received, attribute_errors_to
-from p2pnode.protocols.merging.decdiff import DecDiff
 from p2pnode.protocols.merging.permutation import (
     Axis,
     Chain,
@@ -77,11 +76,6 @@ class Aligned:
             local_weight,
             [(weight, model) for (weight, _), model in zip(received, aligned, strict=True)],
         )
-
-
-def aligned_decdiff() -> Aligned:
-    """Return `DecDiff` on matched units."""
-    return Aligned(DecDiff())
 
 
 def align(schema: Schema, local: Model, received: Sequence[Model]) -> list[Model]:

@@ -17,9 +17,7 @@ from torch import Tensor, nn
 from p2pnode.protocols.encoding.plain import Plain
 from p2pnode.protocols.encoding.tensors import Model, Role, schema_of, state_of
 from p2pnode.protocols.merging import RULES, rule_named
-from p2pnode.protocols.merging.aligned import Aligned
 from p2pnode.protocols.merging.base import MergeRule
-from p2pnode.protocols.merging.decdiff import DecDiff
 from p2pnode.protocols.merging.mean import Mean
 from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
 from p2pnode.user_code.merge_rules import load_rule
@@ -200,7 +198,6 @@ def test_example_rule_works() -> None:
 def test_rules_are_loaded_by_name() -> None:
     assert rule_named("Mean") == Mean()
     assert rule_named("VarianceCorrected") == VarianceCorrected("received")
-    assert rule_named("AlignedDecDiff") == Aligned(DecDiff())
     assert all(rule_named(name).name == name for name in RULES)
     with pytest.raises(ValueError, match="unknown merge rule 'meann'; choose from Mean, "):
         rule_named("meann")
