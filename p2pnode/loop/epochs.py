@@ -158,8 +158,8 @@ class _Rhythm:
         self._steps_max = max(self._steps_max, self._steps)
         self._steps = 0
 
-    def begin_epoch(self) -> None:
-        """Forget the steps outside an epoch, and a batch that the loop has left."""
+    def forget_batch(self) -> None:
+        """Learn nothing from the steps since the last `end_batch`."""
         self._steps = 0
         self._after_step = None
 
@@ -212,7 +212,7 @@ class Epochs:
         self._is_counted = False
         self._is_in_last_batch = False
         self._has_ended_early = False
-        self._rhythm.begin_epoch()
+        self._rhythm.forget_batch()
         self._began_at_step = member.loop.steps
         self._swap.release()
 
@@ -237,6 +237,7 @@ class Epochs:
             return
         self._rhythm.on_step()
         if self._is_in_last_batch and self._rhythm.has_ended_batch:
+            self._rhythm.forget_batch()  # Loading the shared weights is no change by the script.
             self._end()
             self._has_ended_early = True
 

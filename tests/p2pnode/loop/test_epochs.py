@@ -412,10 +412,11 @@ def test_an_epoch_ends_with_its_last_step(
         digests = []
         with site.swarm as swarm:
             for _ in range(EPOCHS):
-                batches = swarm.epoch(loader_of(site))
-                batches = counted(site, batches) if is_counted else batches
+                epoch = iter(swarm.epoch(loader_of(site)))
+                batches = counted(site, epoch) if is_counted else epoch
                 train_on(site, twice(batches) if steps_per_batch == 2 else batches)
                 digests.append(digest_of(swarm.model))
+                next(epoch, None)  # Ignite finds the end when its next epoch begins.
         return digests
 
     first, second = at_once(partial(script, ann), partial(script, bob))
