@@ -368,7 +368,7 @@ def _try_evaluating(field: str, task: Task, samples: Samples, indices: list[int]
             "the model yields a loss only in training mode, but a node also needs one in "
             f"evaluation mode, where {error.headline}",
             "let forward() compute the loss in both modes",
-            "or train it in your own loop, with p2pnode.join",
+            "or train it in a training loop, with p2pnode.join",
         ) from error.__cause__
 
 

@@ -15,7 +15,7 @@ that peers' progress is passed on a round earlier.
 A node that has nothing to learn only merges, unless a peer wakes it (see `waking`). It offers the
 result if an input had new steps, so that progress crosses such nodes. It also offers those of its
 first merges without steps, so that a swarm nearly agrees before it falls silent. The end of a run
-begins these merges anew, and nothing prolongs them.
+begins these merges again, and nothing prolongs them.
 
 Sources: Ormándi, Hegedűs and Jelasity (2013) and Hegedűs, Danner and Jelasity (2021) on gossip
 learning; De Vos et al. (2023) on drawing new partners in each round.
@@ -122,10 +122,9 @@ class Rounds:
     @property
     def deadline(self) -> float:
         """The earliest time at which `tick` has work to do."""
-        is_ending = self._model.pace.have_all_stopped
-        if (is_ending, self.paused) != (self._is_ending, self._fetcher.paused):
-            return self._context.now
-        return self._round_at
+        is_outdated = self._is_ending != self._model.pace.have_all_stopped
+        is_outdated |= self._fetcher.paused != self.paused
+        return self._context.now if is_outdated else self._round_at
 
     @property
     def _round_at(self) -> float:
@@ -135,7 +134,6 @@ class Rounds:
 
     def tick(self, turn: Turn) -> None:
         """Begin the next round if it is due."""
-        self._fetcher.paused = self.paused
         self._follow_end(turn)
         if turn.now < self._round_at:
             return

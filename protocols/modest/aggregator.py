@@ -87,7 +87,7 @@ class Aggregator:
     # Starting a round
 
     def postpone_first_round(self, now: float) -> None:
-        """Wait anew if this node has more peers than ever, because the overlay is still forming."""
+        """Wait again if this node has more peers than ever: the overlay is still forming."""
         if len(self._context.active) > self._peers_seen:
             self._peers_seen = len(self._context.active)
             wait = first_wait(self._lot, self._members_max if self._peers_seen else 1)
