@@ -1,10 +1,12 @@
 """Tunes p2pnode and the standard synchronous methods for the figure of accuracy against traffic.
 
     python -m benchmarks methods             prints the values for `TUNED`
+    python -m benchmarks methods --draw FILE  measures three seeds, and draws the figure
     python -m benchmarks methods --cost      CPU time over that of local steps, with 100 nodes
 
 Eight simulated nodes train an MLP on skewed shards of Fashion-MNIST, with a cosine schedule. For
 each method and number of rounds, another seed chooses the learning rate and the method's arguments.
+The modes of p2pnode have their default settings.
 """
 
 from __future__ import annotations
@@ -35,8 +37,9 @@ STEPS = 400
 ROUNDS = (10, 50, STEPS)
 TUNING_SEED = 0
 FIRST_RATE = 0.1
-VARIANTS = {
-    "p2pnode": [""],
+# Their variant is the mode.
+MODES = {"p2pnode": "sparse", "p2pnode, models": "models", "p2pnode, modest": "modest"}
+VARIANTS = {method: [mode] for method, mode in MODES.items()} | {
     "FedAvg": ["fedavg", "fedavg(momentum=0.6)"],
     "DiLoCo": ["diloco", "diloco(lr=1, momentum=0.6)"],
     "D-PSGD": ["dpsgd"],
@@ -47,7 +50,9 @@ VARIANTS = {
 }
 # The variant and the learning rate, by method and number of rounds.
 TUNED = {
-    ("p2pnode", 0): ("", 0.1),
+    ("p2pnode", 0): ("sparse", 0.4),
+    ("p2pnode, models", 0): ("models", 0.4),
+    ("p2pnode, modest", 0): ("modest", 0.2),
     ("FedAvg", 10): ("fedavg(momentum=0.6)", 0.2),
     ("FedAvg", 50): ("fedavg", 0.4),
     ("FedAvg", 400): ("fedavg", 0.8),
@@ -84,7 +89,9 @@ def train(variant: str, rate: float, *, rounds: int, seed: int) -> Point:
             batch_size=32,
         )
 
-    keys = {"baseline": variant, "baseline_rounds": rounds, "baseline_lr_factors": 1}
+    keys: dict[str, object] = {"mode": variant}
+    if variant not in MODES.values():
+        keys = {"baseline": variant, "baseline_rounds": rounds, "baseline_lr_factors": 1}
     runs = simulate(
         make_task,
         nodes=NODES,
@@ -92,7 +99,7 @@ def train(variant: str, rate: float, *, rounds: int, seed: int) -> Point:
         steps=STEPS,
         seed=seed,
         test_samples=2000 if seed == TUNING_SEED else 10_000,
-        **(keys if variant else {}),
+        **keys,
     )
     return runs["swarm"].series[-1]
 
@@ -139,7 +146,7 @@ def table(results: Mapping[str, Runs]) -> str:
             cell(runs, "accuracy"),
             cell(runs, "sent_mb", digits=2),
         ]
-        for method in VARIANTS
+        for method in results["all"][0]
         for runs in _points(results, method)
     ]
     return markdown(["method", "rounds", "accuracy, %", "MB sent by each node"], rows)
@@ -153,16 +160,18 @@ def draw(results: Mapping[str, Runs], path: Path) -> None:
     """Draw accuracy against traffic."""
     title = f"{NODES} nodes, {STEPS} steps each; lines join {', '.join(map(str, ROUNDS))} rounds"
     with figure_axes(path, title, "MB sent by each node") as axes:
-        for color, method in zip(COLORS, VARIANTS, strict=True):
+        rivals = iter(COLORS[1:])
+        markers = dict(zip(MODES, "*PD", strict=True))
+        for method in results["all"][0]:
             cases = _points(results, method)
             scores = [[run["accuracy"] for run in runs] for runs in cases]
             axes.errorbar(
                 [fmean(run["sent_mb"] for run in runs) for runs in cases],
                 list(map(fmean, scores)),
                 list(map(standard_error, scores)),
-                fmt="*" if method == "p2pnode" else ".-",
+                fmt=markers.get(method, ".-"),
                 markersize=16 if method == "p2pnode" else 8,
-                color=color,
+                color=COLORS[0] if method in MODES else next(rivals),
                 label=method,
             )
         axes.set(xscale="log", ylabel="final accuracy of the nodes, % (mean ± standard error)")
@@ -190,12 +199,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks methods", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=VARIANTS, default=list(VARIANTS))
     parser.add_argument("--cost", action="store_true")
+    parser.add_argument("--draw", type=Path, metavar="FILE")
     options = parser.parse_args()
+    if options.draw:
+        results = {"all": [measure(seed) for seed in (1, 2, 3)]}
+        draw(results, options.draw)
+        print(table(results))
+        return
     if options.cost:
         print_costs()
         return
     for method in options.only:
-        for rounds in [0] if method == "p2pnode" else ROUNDS:
+        for rounds in [0] if method in MODES else ROUNDS:
             _, variant, rate = max(tune(each, rounds) for each in VARIANTS[method])
             print(f"{(method, rounds)}: {(variant, rate)},", flush=True)
 

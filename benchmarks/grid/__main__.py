@@ -2,6 +2,7 @@
 
     python -m benchmarks grid --first 1000 --count 60
     python -m benchmarks grid --runs 1007 1031 --seeds 3
+    python -m benchmarks grid --mode models
 
 A run's number determines its members, model, data, optimizer and learning rate; see `runs`. A run
 is *behind* an arm if it ends over two points below it. The exit status is 1 if a run fails, or is
@@ -32,7 +33,7 @@ def main() -> int:
     numbers = options.runs or range(options.first, options.first + options.count)
     jobs = []
     for number in dict.fromkeys(numbers):
-        run = partial(arms.measure, draw(number))
+        run = partial(arms.measure, draw(number, options.mode))
         measurement = Measurement(name=str(number), run=run, minutes=MINUTES)
         jobs += [Job(measurement, number + SEED_STRIDE * each) for each in range(options.seeds)]
     results: dict[int, list[Record]] = defaultdict(list)
@@ -60,6 +61,7 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("--first", type=int, default=1, help="the number of the first run")
     parser.add_argument("--count", type=int, default=20, help="of runs")
     parser.add_argument("--runs", type=int, nargs="+", help="these runs instead")
+    parser.add_argument("--mode", choices=("sparse", "models", "modest"), default="sparse")
     parser.add_argument("--seeds", type=int, default=1, help="per run; it is judged by their mean")
     parser.add_argument("--json", action="store_true", help="print all figures, a line per seed")
     parser.add_argument("--workers", type=int, default=WORKERS, help="runs at the same time")

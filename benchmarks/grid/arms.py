@@ -7,7 +7,7 @@ at the same steps in all arms, and stop together. A score is that of the worst s
 from __future__ import annotations
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 
@@ -130,6 +130,7 @@ def _daemons(run: Run, recipe: Recipe, sites: Sites, seed: int, *, only_averages
     model = recipe.initial_model(seed)
     scenario = Scenario(
         task=partial(_task, recipe=recipe, sites=sites, model=model),
+        mode=run.mode,
         nodes=run.members,
         seed=seed,
         step_s=STEP_S,
@@ -138,8 +139,10 @@ def _daemons(run: Run, recipe: Recipe, sites: Sites, seed: int, *, only_averages
         evaluate_s=1e6,
         keep_weights=True,
     )
-    if only_averages:
+    if only_averages and scenario.with_ledger:
         scenario = replace(scenario, outer_step=AVERAGE)
+    elif only_averages:
+        scenario = replace(scenario, merge="Mean")
     if run.is_planned:
         simulation = Simulation(replace(scenario, steps=(run.steps,), slowness=UNEQUAL_MACHINES))
         if failures := simulation.run().failures:
@@ -171,12 +174,25 @@ def _task(shard: Shard, *, recipe: Recipe, sites: Sites, model: nn.Module) -> Ta
 
 
 def _train_until(simulation: Simulation, steps: int) -> None:
-    """Pause all daemons once the first has taken its steps."""
+    """End the run for all daemons once the first has taken its steps."""
     world = simulation.world
+    swarm = simulation.swarm
+
+    def run_until(condition: Callable[[], bool]) -> None:
+        while not condition():
+            if world.now > simulation.scenario.seconds:
+                raise RuntimeError("the run has not ended in time")
+            world.run(world.now + STEP_S)
+
+    def progress() -> int:
+        """In `modest` mode, a member takes only the steps for which it is sampled."""
+        first = simulation.nodes[0]
+        is_sampled = simulation.scenario.mode == "modest"
+        return first.core.status(world.now).age if is_sampled else swarm.steps(first)
+
     world.run(STEP_S)
-    while simulation.swarm.steps(simulation.nodes[0]) < steps:
-        if world.now > simulation.scenario.seconds:
-            raise RuntimeError("the first daemon has not taken its steps in time")
-        world.run(world.now + STEP_S)
-    simulation.swarm.stop_training()
+    run_until(lambda: progress() >= steps)
+    swarm.stop_training()
     world.run(world.now + QUIET_S)
+    if not simulation.scenario.with_ledger:
+        run_until(lambda: all(status.may_end for _, status in swarm.statuses()))

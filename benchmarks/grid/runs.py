@@ -97,6 +97,7 @@ class Run:
         optimizer: A key of `OPTIMIZERS`.
         has_schedule: Whether the rate warms up and decays to zero, or is constant.
         rate_factor: On the best rate for one machine; see `rates`.
+        mode: The learning mode, which is not drawn.
     """
 
     family: str
@@ -109,6 +110,7 @@ class Run:
     optimizer: str
     has_schedule: bool
     rate_factor: float
+    mode: str = "sparse"
 
     @property
     def is_planned(self) -> bool:
@@ -131,15 +133,18 @@ class Run:
         return divide(seed, members=self.members, size=self.size, alpha=self.alpha)
 
 
-def draw(seed: int) -> Run:
-    """Return the run of a seed. The logarithm of the number of members is uniform."""
+def draw(seed: int, mode: str = "sparse") -> Run:
+    """Return the run of a seed. The logarithm of the number of members is uniform.
+
+    Only daemons have other modes than `sparse`.
+    """
     rng = random.Random(seed)
     family = rng.choice(list(FAMILIES))
     members = round(MEMBERS_MIN * (MEMBERS_MAX / MEMBERS_MIN) ** rng.random())
     steps_max = FAMILIES[family].member_steps_max / members
     return Run(
         family=family,
-        uses_daemons=rng.random() < 0.5,
+        uses_daemons=rng.random() < 0.5 or mode != "sparse",
         members=members,
         steps=rng.choice([steps for steps in STEPS if steps <= steps_max]),
         stagger=rng.choice(STAGGERS) if rng.random() < 0.5 else 0.0,
@@ -148,4 +153,5 @@ def draw(seed: int) -> Run:
         optimizer=rng.choice(list(OPTIMIZERS)),
         has_schedule=rng.random() < 0.5,
         rate_factor=rng.choice(RATE_FACTORS),
+        mode=mode,
     )
