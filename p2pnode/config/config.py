@@ -278,7 +278,7 @@ class Config(LearningSettings):
         0,
         "This member's number of steps in a planned run, which all members end together. In sparse "
         "mode they keep pace, and in modest mode this counts the shared model's steps. 0: the run "
-        "is open-ended. Not for scalars mode.",
+        "is open-ended.",
         low=0,
         high=STEPS_MAX,
     )
@@ -464,10 +464,7 @@ class Config(LearningSettings):
     @property
     def _mode_specific_fields(self) -> dict[str, tuple[str, ...]]:
         """The changed fields that only some modes use, each with those modes."""
-        planned = {"steps": (LOOP_MODE, *MERGING_MODES)} if self.steps else {}
-        return planned | {
-            name: modes_using(name) for name in self._changed_fields if modes_using(name)
-        }
+        return {name: modes_using(name) for name in self._changed_fields if modes_using(name)}
 
     def check_used(self, names: Iterable[str]) -> None:
         """Raise `ConfigError` if one of the named fields has no effect with the other settings."""
@@ -478,9 +475,7 @@ class Config(LearningSettings):
                 remedy = f"set mode to {' or '.join(modes)}"
                 raise unused_setting(name, f"in mode '{self.mode}'", alternative=remedy)
             if getattr(self, name) and (condition := self._disabling_condition(name)):
-                finish = "if the run is to end, have its creator run `p2pnode finish`"
-                can_finish = name == "steps" and not self.evaluate_only
-                raise unused_setting(name, condition, alternative=finish if can_finish else "")
+                raise unused_setting(name, condition)
 
     def _disabling_condition(self, name: str) -> str:
         match name:
@@ -488,8 +483,6 @@ class Config(LearningSettings):
                 return "without public_network"
             case "alpha" if self.shard_count == 1:
                 return "while shard_count is 1"
-            case "steps" if self.base_mode not in (AUTO, LOOP_MODE, *MERGING_MODES):
-                return f"in mode '{self.mode}'"
             case "steps" if self.evaluate_only and self.task != CUSTOM_LOOP:
                 return "with evaluate_only"
             case "min_members" | "patience_s" if not (self.steps or self.evaluate_only):

@@ -87,7 +87,7 @@ class ScalarsLearner(LedgerLearner):
         self._count_step = count_step
 
     def steps_for(self, job: TakeSteps) -> int:
-        return max(1, job.count)
+        return int(max(0, min(job.count, job.steps_max - self.host.steps)))
 
     def answer(self, request: Request[Any]) -> Any:
         if not isinstance(request, TakeSteps):
@@ -104,7 +104,8 @@ class ScalarsLearner(LedgerLearner):
         codes = b""
         losses = []
         trouble = ""
-        for position in range(job.first, job.first + job.count):
+        steps = self.steps_for(job)
+        for position in range(job.first, job.first + steps):
             try:
                 gradient, loss = self.measure(position)
             except LossError as error:
@@ -130,6 +131,8 @@ class ScalarsLearner(LedgerLearner):
             loss=sum(losses) / len(losses) if losses else math.nan,
             seconds=time.perf_counter() - started,
             steps=self.host.steps,
+            published_steps=self.host.steps,
+            is_waiting=job.count > 0 and not steps,
             trouble=trouble,
             verdict=self.guard.on_round(is_withheld=False),
         )

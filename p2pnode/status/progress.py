@@ -146,9 +146,9 @@ def _describe_member(member: Contribution) -> str:
     return f"{quote(member.name)} ({member.steps:,}{planned} steps{dropped})"
 
 
-def describe_distance(distance: float | None) -> str:
-    """Say how far a whole model is from the peers', given `GossipStatus.distance` or None."""
-    if distance is None or math.isnan(distance):
+def describe_distance(distance: float) -> str:
+    """Say how far a whole model is from the peers', given `GossipStatus.distance`."""
+    if math.isnan(distance):
         return "each member keeps a model of its own"
     if distance == math.inf:
         return "this member keeps its own model: the last one has not come, or fails on its data"

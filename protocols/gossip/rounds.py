@@ -15,7 +15,8 @@ that peers' progress is passed on a round earlier.
 A node that has nothing to learn only merges, unless a peer wakes it (see `waking`). It offers the
 result if an input had new steps, so that progress crosses such nodes. It also offers those of its
 first merges without steps, so that a swarm nearly agrees before it falls silent. The end of a run
-begins these merges again, and nothing prolongs them.
+begins these merges again, and nothing prolongs them. A node that has missed the end replaces its
+model with that of a peer that has finished.
 
 Sources: Ormándi, Hegedűs and Jelasity (2013) and Hegedűs, Danner and Jelasity (2021) on gossip
 learning; De Vos et al. (2023) on drawing new partners in each round.
@@ -103,6 +104,8 @@ class Rounds:
         self._newest_offer: SignedOffer | None = None
         self.merges_left = 0  # The most whose results are still offered.
         self._is_ending = False
+        self._asked_sources: tuple[PeerId, ...] = ()
+        self._is_replaced = False  # By the model of a peer that has finished.
         self._merged_at = context.now
 
     @property
@@ -150,18 +153,28 @@ class Rounds:
         """Begin the last merges once all have stopped, and state when they are done."""
         if self._is_ending != self._model.pace.have_all_stopped:
             self._is_ending = not self._is_ending
+            self._is_replaced = False
             self.merges_left = LAST_MERGES_MAX
             self._merged_at = turn.now
             if self._is_ending and self._model.age and not self._model.is_held:
                 self._publish(turn)
         if self._model.pace.is_frozen:
             return
+        self._ask_final_sources(turn)
         quiet_s = max(QUIET_S_MIN, QUIET_ROUNDS * self._interval_s)
         if self._context.transfers.fetching or self._fetcher.ready:
             quiet_s += self._limits.offer_age_s_max
         is_done = not self.merges_left or turn.now >= self._merged_at + quiet_s
         is_ready = self._is_ending and is_done and self.phase is Phase.RESTING
         self._model.ledger = NO_LEDGER if is_ready else b""
+
+    def _ask_final_sources(self, turn: Turn) -> None:
+        """Their first offers may have been merged before this node knew of the end."""
+        sources = self._model.pace.final_sources
+        for peer in sources:
+            if peer not in self._asked_sources and (link := self._context.active.get(peer)):
+                self.offer_to(link, turn, pull=True)
+        self._asked_sources = sources
 
     def offer_to(self, link: Link, turn: Turn, *, pull: bool) -> None:
         """Offer the newest local model. With `pull`, request the peer's next model in return."""
@@ -177,6 +190,8 @@ class Rounds:
         The peer merges after its next training. By then, the current model would be a round and a
         half old on average, and the next one only half a round.
         """
+        if self._model.pace.is_frozen and self._newest_offer is not None:
+            self._newest_offer = self.local.sign_offer()  # The peer merges no version twice.
         if self._takes_no_steps or link.peer not in self._context.active:
             self.offer_to(link, turn, pull=False)
         else:
@@ -216,7 +231,9 @@ class Rounds:
                 self._model.age = min(offer.age for offer in used)
             self._steps_since_merge = 0
         self._merged_at = turn.now
-        if self.merges_only:
+        if self._is_replaced:
+            self.merges_left = 0
+        elif self.merges_only:
             self._pass_on(used if event.kept else (), turn)
         self._fetcher.on_merged(inputs, turn)
         self._fetcher.start_fetches(turn)
@@ -268,11 +285,17 @@ class Rounds:
 
     def _start_merge(self, turn: Turn) -> bool:
         """Start to merge the models that are ready. Return False if there are none."""
+        if self._is_replaced:
+            return False
         offers = self._fetcher.choose(self._model.digest, self._settings.merge_inputs_max, turn)
         self._merging = offers
         if not offers:
             return False
         self.phase = Phase.MERGING
+        if finals := [each for each in offers if each.author in self._model.pace.final_sources]:
+            self._is_replaced = True
+            turn.add(Merge(0.0, (MergeInput(finals[0].digest, 1.0),)))
+            return True
         local_weight, weights = merge_weights(
             self._model.age,
             [offer.age for offer in offers],

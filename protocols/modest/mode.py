@@ -13,7 +13,8 @@ satisfied node leads no round, and trains only in those of an unsatisfied one; s
 
 If no successor wants to go on, the next round is a *last round*, in which all members adopt the
 result exactly. That happens at the end of a run, and whenever the swarm comes to rest. A plan
-counts the steps of the shared model, because a member takes only those for which it is sampled.
+counts the steps of the shared model, because a member takes only those for which it is sampled. A
+member that has finished repeats the last round for one that has missed it.
 
 If the aggregator's heartbeats stop, a trainer restarts the round, and models that were already
 trained still count. A partitioned swarm does this on both sides. When the sides reconnect, the
@@ -131,7 +132,7 @@ class ModestMode(LearningMode):
         """True if this node wants a further round, or the run still needs its last round."""
         state = self._state
         model = self._context.model
-        if self._paused:
+        if self._paused or self._context.now < self._final_model_due_at:
             return False
         if self._wants_steps(model.age if state is None else state.round.age):
             return True
@@ -142,7 +143,9 @@ class ModestMode(LearningMode):
 
     def _may_succeed(self, state: RoundState) -> bool:
         """An aggregator's turn comes after those of all its trainers."""
-        return self._may_lead or (state.is_aggregator and not self._paused)
+        if self._paused or self._context.now < self._final_model_due_at:
+            return False
+        return self._may_lead or state.is_aggregator
 
     @property
     def _is_inactive(self) -> bool:
@@ -288,6 +291,27 @@ class ModestMode(LearningMode):
     # The end
 
     @property
+    def _final_model_due_at(self) -> float:
+        """Until then, this node starts no round, because others have finished without it."""
+        if not self._context.model.pace.final_sources:
+            return -math.inf
+        return self._joined_at + LAST_MODEL_WAIT_S
+
+    @property
+    def _owes_last_round(self) -> bool:
+        """True if this node has finished, and its peers may not have the final model."""
+        model = self._context.model
+        if not (model.pace.is_frozen and model.age) or self._is_held:
+            return False
+        return self._state is None or not self._state.round.is_last
+
+    def _repeat_last_round(self, turn: Turn) -> None:
+        if self._state is None:
+            self._aggregator.start_first_round(turn)
+        else:
+            self._aggregator.restart_from_local_model(self._state, turn)
+
+    @property
     def _ready_at(self) -> float:
         """When this node has adopted the model of its last round, or gives that up."""
         state = self._state
@@ -295,7 +319,7 @@ class ModestMode(LearningMode):
             return math.inf
         if self._local.last_base == state.round.base:
             return -math.inf
-        may_come = self._paused or self._was_paused or self._cache.is_fetching(state.round.base)
+        may_come = self._paused or self._cache.is_fetching(state.round.base)
         return math.inf if may_come else self._joined_at + LAST_MODEL_WAIT_S
 
     def _state_readiness(self, now: float) -> None:
@@ -328,15 +352,17 @@ class ModestMode(LearningMode):
     @property
     def deadline(self) -> float:
         """The time at which `tick` next has work to do."""
-        if self._was_paused != self._paused:
-            return self._context.now
-        return min(self._readiness_at, self._round_deadline)
+        now = self._context.now
+        if self._was_paused != self._paused or self._owes_last_round:
+            return now
+        gives_up_at = self._final_model_due_at if self._final_model_due_at > now else math.inf
+        return min(self._readiness_at, self._round_deadline, gives_up_at)
 
     @property
     def _round_deadline(self) -> float:
         state = self._state
         if self._is_inactive:
-            return math.inf
+            return math.inf if state is None else self._follower.deferred_round_at(state)
         if state is None:
             # Publish at once, so that this node never fetches initial weights that it already has.
             return self._aggregator.first_round_at if self._local.published else self._context.now
@@ -352,11 +378,15 @@ class ModestMode(LearningMode):
     def tick(self, turn: Turn) -> None:
         """Run all timers that are due."""
         self._follow_pause(turn)
+        if self._owes_last_round:
+            self._repeat_last_round(turn)
         self._tick_round(turn)
         self._state_readiness(turn.now)
 
     def _tick_round(self, turn: Turn) -> None:
         state = self._state
+        if state is not None and self._follower.enter_deferred_round(state, turn):
+            return
         if self._is_inactive:
             return
         if state is None:
@@ -365,8 +395,6 @@ class ModestMode(LearningMode):
             self._start_next_job(turn)
             return
 
-        if self._follower.enter_deferred_round(state, turn):
-            return
         if turn.now >= state.resend_at:
             state.schedule_resend(turn.now)
             self._routes.resend_to_parent(state, turn)

@@ -347,8 +347,6 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
 
     def _is_complete(self, index: int) -> bool:
         finals = len(self._finals(index))
-        if not self._has_ledger:
-            return False
         if self._model.pace.plan:
             return finals >= self._expected or self._is_overdue(index)
         # A member that trains renews its record before that becomes stale.

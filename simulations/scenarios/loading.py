@@ -14,8 +14,6 @@ import networkx as nx
 from p2pnode.config.config import modes_using
 from p2pnode.config.learning import MERGING_MODES
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
-from p2pnode.protocols.encoding import AUTO
-from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.simulations.scenarios.groups import DETAILS, Merging, Scalars
 from p2pnode.simulations.scenarios.keys import Values, convert, takes_code
 from p2pnode.simulations.scenarios.scenario import Scenario
@@ -55,9 +53,6 @@ class ScenarioFile:
     def scenario(self, overrides: Values) -> Scenario:
         """Return the scenario with `overrides`."""
         values = self.values
-        new_mode = LEARNING_MODES.get(str(overrides.get("mode")))
-        if new_mode and not new_mode.exchanges_models:
-            values = values | {"encoding": AUTO}  # The file's was meant for its own mode.
         if overrides.get("steps") or overrides.get("epochs"):  # They replace the file's ending.
             values = values | {"steps": (), "epochs": 0, "quiet_s": 0.0}
         return build(merged(values, overrides))

@@ -268,8 +268,8 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
         )
     if scenario.outlier_kind and scenario.mode != "sparse":
         yield "mode", "outlier_kind needs mode=sparse."
-    if scenario.is_planned and (scenario.mode == "scalars" or scenario.quiet_s):
-        yield "steps", "steps and epochs need quiet_s=0, and another mode than scalars."
+    if scenario.is_planned and scenario.quiet_s:
+        yield "steps", "steps and epochs need quiet_s=0."
     if scenario.steps and scenario.epochs:
         yield (
             "epochs",

@@ -163,7 +163,7 @@ class SimulatedSwarm:
         modes = [self._mode]
         if self._scenario.share_status:
             modes.append(PresenceSettings(f"node {index}"))
-        if is_paced := self._scenario.is_planned and self._scenario.with_ledger:
+        if has_records := self._scenario.is_planned and self._scenario.with_ledger:
             modes.append(self._progress_settings(index))
         if node.ledger_jobs is not None and (channels := node.ledger_jobs.model.learner.channels):
             modes.append(RunningStatisticsSettings(channels))
@@ -182,7 +182,7 @@ class SimulatedSwarm:
             node.blob.digest,
             node.blob.size,
             age=saved.age,
-            steps=self._earlier_steps[index] if is_paced else saved.steps,
+            steps=self._earlier_steps[index] if has_records else saved.steps,
             sequence=incarnation << 32,
             pace=self._pace(index),
         )
@@ -220,6 +220,7 @@ class SimulatedSwarm:
             plan=self._environment.learners.plan(index),
             patience_s=scenario.patience_s,
             min_members=scenario.min_members or scenario.nodes,
+            keeps_pace=scenario.mode == "sparse",
         )
 
     def _byzantine_handler(self, node: SimulatedNode, core: Core) -> Handler | None:

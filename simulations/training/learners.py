@@ -99,12 +99,12 @@ class Learners:
         torch.set_num_threads(scenario.threads)
         torch.manual_seed(world.seed("torch"))  # For dropout and other random layers.
         seed_python_and_numpy(world.seed("transforms"))
-        self._encoding = encoding_named(settled(scenario.encoding, scenario.base_mode))
+        mode = LEARNING_MODES[scenario.base_mode]
+        self._encoding = encoding_named(settled(scenario.encoding, mode.trains))
         nodes = range(first, first + rows)
         builder = TaskBuilder(scenario, world, self.device, lr_factor)
         tasks = self._build_tasks(builder, nodes)
         _check_models(tasks)
-        mode = LEARNING_MODES[scenario.base_mode]
         # A node keeps its privacy budget when it restarts.
         self._budgets = [_budget(task, uses_gradients=mode.uses_optimizer) for task in tasks]
         learned = frozenset[str]()  # The buffers that training changes.

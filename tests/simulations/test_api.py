@@ -146,6 +146,22 @@ def test_own_mode_replaces_gossip() -> None:
     assert walk.bytes < gossip.bytes
 
 
+@pytest.mark.parametrize("mode", ["scalars", f"{ROOT}/examples/research/random_walk.py:RandomWalk"])
+def test_unequal_plans_need_no_pacing(mode: str) -> None:
+    result = p2pnode.simulate(nodes=3, mode=mode, steps=[15, 70, 45], seconds=60.0)
+    [[run]] = result.runs.values()
+    assert result.ok
+    assert [node.steps for node in run.series[-1].nodes] == [15, 70, 45]
+
+
+def test_whole_models_have_the_daemons_encoding() -> None:
+    for mode in ("models", "modest"):
+        default, int8 = p2pnode.simulate(
+            **SMALL, mode=mode, compare={"encoding": ["auto", "int8"]}
+        ).runs.values()
+        assert default[0].bytes == int8[0].bytes
+
+
 @pytest.mark.third_party
 @pytest.mark.parametrize("keys", [SMALL, SMALL | {"fidelity": "fast"}, MODELS])
 def test_nodes_stay_within_their_privacy_budget(keys: dict[str, Any]) -> None:

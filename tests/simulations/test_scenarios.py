@@ -47,9 +47,7 @@ POINT_KEYS = {"t", "bytes", "steps", "accuracy_mean", "accuracy_min", "accuracy_
 # --- scenarios ------------------------------------------------------------------------------------
 
 
-def test_ledger_mode_drops_the_scenarios_encoding() -> None:
-    assert load("gossip", ["mode=sparse"]).encoding == "auto"
-    assert load("gossip", ["mode=modest"]).encoding == load("gossip").encoding == "int8"
+def test_ledger_modes_refuse_an_encoding() -> None:
     with raises(ErrorCode.CONFLICTING_SETTINGS, "encoding"):
         load("gossip", ["mode=sparse", "encoding=int8"])
 

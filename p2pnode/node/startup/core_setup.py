@@ -110,6 +110,7 @@ def plan_learning(
         name = learning.name if isinstance(learning, UserMode) else config.mode
         schema = with_encoding(schema, name)
         outline = (*outline, f"{ENTRIES} {name}")
+    has_ledger = not config.mode_spec.exchanges_models
     modes = [
         learning,
         ProgressSettings(
@@ -122,7 +123,8 @@ def plan_learning(
             is_loop=config.task == CUSTOM_LOOP,
             is_successor=entry.run.is_successor,
             gradient_bytes=entry.request.gradient_bytes,
-            has_ledger=not config.mode_spec.exchanges_models,
+            has_ledger=has_ledger,
+            keeps_pace=config.mode == "sparse",
         ),
         StatisticsSettings(info.name),
     ]
@@ -138,8 +140,7 @@ def plan_learning(
     if config.share_status:
         modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
     if ready.channels:
-        has_ledger = not config.mode_spec.exchanges_models
-        modes.append(RunningStatisticsSettings(ready.channels, has_ledger))
+        modes.append(RunningStatisticsSettings(ready.channels, has_ledger=has_ledger))
         outline = (*outline, f"{STATISTICS} {ready.channels}")
         schema = with_encoding(schema, outline[-1])
     limits = config.bounds

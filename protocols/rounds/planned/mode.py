@@ -3,8 +3,8 @@
 The ledger's mode and this one meet in the core's `ModelState`. That mode writes how far training
 is, and this one writes the `Pace`. In an open-ended run, a record is published only when a member's
 activity changes or its steps have grown by half, until the swarm's creator ends the run. All then
-finish as in a planned run. Without a ledger, nobody keeps pace, and the learning mode says when its
-model is ready for the end.
+finish as in a planned run. Without a ledger, the learning mode says when its model is ready for the
+end.
 
 A run has one kind, and the record of a member that needs the other kind never counts. A member that
 only evaluates takes the kind from the first that trains, unless that could be any stranger.
@@ -122,6 +122,7 @@ class ProgressSettings:
         is_successor: See `ProgressRecord`.
         gradient_bytes: The size of its gradients, or 0 unless its user has asked to share them.
         has_ledger: False in a mode that exchanges models.
+        keeps_pace: Whether members wait for each other while they train, as in `sparse` mode.
     """
 
     mode: ClassVar[str] = "progress"
@@ -136,6 +137,7 @@ class ProgressSettings:
     is_successor: bool = False
     gradient_bytes: int = 0
     has_ledger: bool = True
+    keeps_pace: bool = True
 
 
 class _Allowance:
@@ -211,6 +213,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             self._gradients,
             self._model.parameters,
             has_ledger=settings.has_ledger,
+            keeps_pace=settings.keeps_pace,
         )
         heartbeat_s = settings.patience_s / HEARTBEATS_PER_PATIENCE
         self._heartbeat_s = min(HEARTBEAT_S_MAX, max(HEARTBEAT_S_MIN, heartbeat_s))
@@ -341,7 +344,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         if result.codes:
             self._attendance.on_published()
             self._has_published = True
-            self._is_record_due |= own.is_stepping
+            self._is_record_due |= own.is_stepping and self._settings.keeps_pace
             self._route_next_fragment()
 
     def _count_open_steps(self, steps: int, *, is_published: bool) -> None:
@@ -698,10 +701,6 @@ class ProgressMode(RecordStore[ProgressRecord]):
         return self._own.trains and self._settings.has_ledger and not self._model.has_finished
 
     @property
-    def _is_anyone_stepping(self) -> bool:
-        return self._own.is_stepping or self._pacing.is_anyone_stepping
-
-    @property
     def _have_all_stopped(self) -> bool:
         has_final_ledger = self._has_end and not self._is_publishing and bool(self._model.ledger)
         return has_final_ledger and not self._pacing.is_anyone_stepping
@@ -745,7 +744,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             final_sources=tuple(member.record.author for member in pacing.final_sources),
             has_quorum=self._attendance.has_quorum,
             has_end=has_end,
-            have_all_stopped=has_end and not self._is_anyone_stepping,
+            have_all_stopped=has_end and not (own.is_stepping or pacing.is_anyone_stepping),
             needs_all_links=own.is_stepping and self._settings.gradient_bytes > 0,
         )
         if pace != self._announced:
@@ -783,7 +782,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         )
         if without_progress != published:
             return True
-        if not (own.plan and self._settings.has_ledger) or own.steps == self._published.steps:
+        if not (own.plan and self._settings.keeps_pace) or own.steps == self._published.steps:
             return False
         lead = lead_max(own.position, self._pacing.longest_plan)
         distance = abs(own.position - self._published.position)
@@ -854,6 +853,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         is_lost = is_given_up or record.author in self._attendance.banned
         steps = max(record.published_steps, 0 if is_lost and record.is_stepping else record.steps)
         is_finished = record.is_finished and record.trains
+        fits_ledger = record.ledger == self._own.ledger or not self._settings.has_ledger
         return MemberProgress(
             id=peer_text(record.author),
             name=display_name(record.name, record.author),
@@ -867,7 +867,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             has_left=record.has_left,
             is_absent=is_given_up and self._attendance.has_quorum,
             may_be_replaced=member is not None and self._attendance.may_be_replaced(member),
-            has_same_ledger=record.is_frozen and record.ledger == self._own.ledger,
+            has_same_ledger=record.is_frozen and fits_ledger,
             is_stepping=record.is_stepping,
             makes_calls=record.makes_calls,
             is_private=record.is_private,

@@ -15,7 +15,8 @@
 member accepts that the run has moved past it only if most of the members that it hears say so, and
 it had lost contact with them. A false claim thus costs a connected member only time.
 
-Without a ledger, only the quorum holds up a step, and no member has to adopt a frozen model.
+Only `sparse` mode keeps pace. In the other modes, only the quorum holds up a step. Without a
+ledger, a member adopts a frozen model only if its own is not ready for the end yet.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class Pacing:
         attendance: The other members.
         gradients: Knows whose gradients the loop waits for.
         parameters: The size of the model, in `sparse` mode.
-        has_ledger: See the module docstring.
+        has_ledger: See the module docstring, also for `keeps_pace`.
 
     Attributes:
         own: This member's record at the last `update`.
@@ -80,8 +81,10 @@ class Pacing:
         gradients: GradientExchange,
         parameters: int,
         *,
-        has_ledger: bool = True,
+        has_ledger: bool,
+        keeps_pace: bool,
     ) -> None:
+        self._keeps_pace = keeps_pace
         self._has_ledger = has_ledger
         self.own = own
         self.awaited: list[Member] = []
@@ -217,7 +220,10 @@ class Pacing:
         """The members that can pass on the final ledger, if this member has finished without it."""
         own = self.own
         if not self._has_ledger:
-            return []
+            if own.is_stepping or own.ledger:
+                return []  # The learning mode decides how long it waits for their model.
+            members = self._attendance.members.values()
+            return [each for each in members if each.record.is_frozen and not each.is_offline]
         if self._creators_ledger:
             return [] if own.is_frozen else self._holders_of(self._creators_ledger)
         voters = self._voters
@@ -270,7 +276,7 @@ class Pacing:
     @property
     def _pacemakers(self) -> list[Member]:
         """The members that nobody may lead by much. One that waits in a call holds up no step."""
-        members = self._expected if self._has_ledger else []
+        members = self._expected if self._keeps_pace else []
         return [each for each in members if each.record.is_stepping and not each.record.call]
 
     @property

@@ -55,7 +55,8 @@ class MemberProgress:
         has_left: True if its node has stopped.
         is_absent: True if this member has given up waiting for it.
         may_be_replaced: True if a new member seems to have come with its checkpoint.
-        has_same_ledger: True if it has ended with the same updates as this member.
+        has_same_ledger: True if it has ended with the same updates as this member. Without a
+            ledger, it is enough that it has ended.
         is_stepping: True if it has a plan, and has not finished.
         makes_calls: False if it takes no part in `mean`: it trains a task, or has missed the end.
         is_private: True if it has a privacy budget.

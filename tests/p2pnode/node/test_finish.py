@@ -87,8 +87,9 @@ def test_a_member_that_was_offline_gets_the_end_from_any_other(daemon: Start, mo
     steps = bob.status()["steps"]
     bob.until(lambda status: status["steps"] > steps + 50)  # It has not heard of the end.
     cat = daemon("cat", **guest | {"join": [bob.address]})
-    if has_ledger:
-        one_exported_model(bob, ann)
+    # Whole models travel as int8.
+    one_exported_model(bob, ann, atol={"models": 0.03, "modest": 1e-6}.get(mode, 0.0))
+    assert "cat missed" not in bob.log.read_text()
     for each in (bob, cat):
         assert each.process.wait(COME_S) == 0, each.log.read_text()
 
@@ -122,6 +123,14 @@ def test_whole_models_end_alike_and_with_pooled_statistics(
     if steps and mode == "models":
         assert "ann (150 steps), bob (150 steps), cat (150 steps)" in ann.log.read_text()
     torch.testing.assert_close(one_exported_model(daemon("ann", **settings)), final, rtol=0, atol=0)
+
+
+def test_scalars_daemons_take_their_planned_steps_and_end_with_one_model(daemon: Start) -> None:
+    settings = {"mode": "scalars", "min_members": 2, "shard_count": 2}
+    ann = daemon("ann", steps=70, **settings)
+    bob = daemon("bob", steps=130, join=[ann.wait_ready()], shard_index=1, **settings)
+    one_exported_model(ann, bob)
+    assert "ann (70 steps), bob (130 steps)" in bob.log.read_text()
 
 
 def test_a_creator_that_is_cut_off_finishes_only_by_force(daemon: Start) -> None:

@@ -343,7 +343,10 @@ def test_hostile_records_raise_nothing_and_every_call_returns(seed: int) -> None
 
 
 def evaluator(*, is_open: bool = False, **settings: Any) -> Bench:
-    modes = (GossipSettings(), ProgressSettings(trains=False, has_ledger=False, **settings))
+    modes = (
+        GossipSettings(),
+        ProgressSettings(trains=False, has_ledger=False, keeps_pace=False, **settings),
+    )
     bench = Bench(modes=modes, roster=None if is_open else roster_of(1, 2))
     bench.do(ev.Pause(True, ev.PauseReason.WAITING))
     bench.befriend(1)
