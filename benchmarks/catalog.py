@@ -9,7 +9,6 @@ from benchmarks import (
     BenchmarkError,
     ablations,
     claims,
-    language_model,
     methods,
     open_ended,
     seconds,
@@ -21,10 +20,11 @@ from benchmarks.common.jobs import Measurement
 from benchmarks.common.records import Runs
 from benchmarks.rivals import report as rivals_report
 from benchmarks.rivals import tuned
+from benchmarks.scalars import swarms
 from benchmarks.tables import hospitals, public
 from benchmarks.workloads import lists, report
 
-RELEASE_MINUTES_MAX = 310  # On two cores.
+RELEASE_MINUTES_MAX = 480  # On two cores.
 
 MEASUREMENTS = [
     *lists.MEASUREMENTS,
@@ -32,7 +32,7 @@ MEASUREMENTS = [
     *speed_up.MEASUREMENTS,
     *waits.MEASUREMENTS,
     *claims.MEASUREMENTS,
-    *language_model.MEASUREMENTS,
+    *swarms.MEASUREMENTS,
     *methods.MEASUREMENTS,
     *open_ended.MEASUREMENTS,
     *hospitals.MEASUREMENTS,
@@ -50,7 +50,7 @@ TABLES: dict[str, Callable[[Mapping[str, Runs]], str]] = {
     "speed_up": speed_up.table,
     "waits": waits.table,
     "claims": claims.table,
-    "language_model": language_model.table,
+    "scalars": swarms.table,
     "methods": methods.table,
     "open_ended": open_ended.table,
     "hospitals": hospitals.table,

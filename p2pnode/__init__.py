@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from p2pnode.tasks.balanced import BalancedCrossEntropy
     from p2pnode.tasks.buffer import SampleBuffer
     from p2pnode.tasks.huggingface import huggingface_task
-    from p2pnode.tasks.task import Metric, Shard, Task
+    from p2pnode.tasks.task import Metric, Shard, SubspaceAdapter, Task
 
 __all__ = [
     "AccessAdmin",
@@ -92,6 +92,7 @@ __all__ = [
     "Shard",
     "SharedStatistics",
     "SimulationResult",
+    "SubspaceAdapter",
     "Swarm",
     "SwarmEvaluation",
     "SwarmStatistics",
@@ -140,6 +141,7 @@ _MODULES = {
     "ScalarsConfig": "p2pnode.protocols.spsa.config",
     "Severity": "p2pnode.status.alerts",
     "Shard": "p2pnode.tasks.task",
+    "SubspaceAdapter": "p2pnode.tasks.task",
     "SharedStatistics": "p2pnode.metadata.shared_statistics",
     "Swarm": "p2pnode.loop.swarm",
     "SwarmEvaluation": "p2pnode.status.evaluation",

@@ -84,6 +84,7 @@ SECTIONS = {
         Entry("Metric", is_constructed=True),
         Entry("BalancedCrossEntropy", is_constructed=True, members=("__call__",)),
         Entry("Private", is_constructed=True),
+        Entry("SubspaceAdapter", is_constructed=True, members=()),
         Entry("ScalarsConfig", is_constructed=True, members=()),
     ],
     "Embedded nodes": [

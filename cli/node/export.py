@@ -6,9 +6,10 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -90,12 +91,12 @@ def export(
     is_adapter = (run.directory / ADAPTER_FILE).exists()
     path = _output_path(out, is_adapter=is_adapter)
     if dated is not None:
-        result = _export_dated(_dated_model(run, dated), path)
+        result = _export_saved(partial(_copy_dated, _dated_model(run, dated)), run, path)
     elif is_in_progress:
         request = {"do": "export", "path": str(path)}
         result = ask(directory, request, EXPORT_TIMEOUT_S)
     else:
-        result = _export_checkpoint(run.directory, path)
+        result = _export_saved(partial(_copy_checkpoint, run.directory), run, path)
     result["run"] = run.label
 
     metadata = read_header(path).metadata
@@ -218,13 +219,24 @@ def _dated_model(run: Run, number: int) -> Path:
     return paths[number]
 
 
-def _export_dated(source: Path, path: Path) -> Document:
+def _export_saved(copy: Callable[[Path], None], run: Run, path: Path) -> Document:
+    from p2pnode.storage.metadata import has_adapter
+
+    if has_adapter(run.directory):
+        from p2pnode.learning.adapter.merging import export_merged  # Imports torch.
+
+        export_merged(copy, run.directory, path)
+    else:
+        copy(path)
+    return {"path": str(path), "bytes": path.stat().st_size}
+
+
+def _copy_dated(source: Path, path: Path) -> None:
     try:
         with replacing(path) as temporary:
             shutil.copyfile(source, temporary)
     except OSError as error:
         raise _unwritable(path, error) from None
-    return {"path": str(path), "bytes": path.stat().st_size}
 
 
 def _unwritable(path: Path, error: OSError) -> ConfigError:
@@ -323,11 +335,11 @@ def _loading_instructions(path: Path, num_bytes: int, metadata: Mapping[str, str
     return [f"wrote {path}, {size(num_bytes)}; to use it:", *lines]
 
 
-def _export_checkpoint(directory: Path, path: Path) -> Document:
+def _copy_checkpoint(directory: Path, path: Path) -> None:
     from p2pnode.storage import checkpoints  # Imports numpy, which other commands don't need.
 
     try:
-        return {"path": str(path), "bytes": checkpoints.export(directory, path)}
+        checkpoints.export(directory, path)
     except FileNotFoundError:
         raise NotRunning(
             f"no model was saved in {directory}", "resume that run", "choose another with --run"

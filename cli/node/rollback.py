@@ -17,7 +17,10 @@ from p2pnode.protocols.membership.rollback import sign_rollback
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.messages import FINISHED_RUNS_MAX, RUN_BYTES, RollbackOrder
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, NEW_RUN_HINT, load_seed
+from p2pnode.storage.metadata import has_adapter
 from p2pnode.storage.runs import Run, create_run, read_rollback, read_runs, save_rollback, save_run
+
+DATED_HINT = "give the number of a dated model, because an export has its adapter merged"
 
 
 def order_rollback(data_dir: Path, model: Path) -> Run:
@@ -48,7 +51,7 @@ def order_rollback(data_dir: Path, model: Path) -> Run:
         shutil.rmtree(new.directory)
         raise ConfigError(
             f"can't roll back to {model}: {error}",
-            "give a model from `p2pnode export`",
+            DATED_HINT if has_adapter(old.directory) else "give a model from `p2pnode export`",
             code=ErrorCode.INVALID_VALUE,
             subject=str(model),
         ) from None

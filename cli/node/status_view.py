@@ -375,6 +375,8 @@ def _exchange_rows(status: NodeStatus) -> Iterator[Row]:
         yield "speed", f"{number(status.samples_per_second, digits=0)} samples per second"
     if status.scores.local_metric is not None:
         yield "local model", score(status.metric, status.scores.local_metric)
+    if status.mode == "scalars" and (views := _format_views(status)):
+        yield "views", views
     if status.ledger is not None:
         yield from _ledger_rows(status, status.ledger)
     else:
@@ -382,6 +384,21 @@ def _exchange_rows(status: NodeStatus) -> Iterator[Row]:
         yield "merges", f"{count(status.merges)}, {count(status.merges_refused)} refused"
     if part := status.participation:
         yield "rounds", f"trained for {count(part.trained)}, aggregated {count(part.aggregated)}"
+
+
+def _format_views(status: NodeStatus) -> str:
+    """A member's view holds its own latest gradients, but not yet those of its peers."""
+    scored = [each for each in status.members if each.test_loss is not None and not each.is_absent]
+    if len(scored) < 2 or status.ledger is None:
+        return ""
+    worst = max(scored, key=lambda member: member.test_loss or 0.0)
+    agreed = "the agreed model is known once all members rest"
+    if status.ledger.settled and status.evaluated:
+        figure = score(status.metric, status.test_metric)
+        if status.test_metric is None:
+            figure = f"loss {_format_figure(status.test_loss)}"
+        agreed = f"the agreed model has {figure} here"
+    return f"the worst is {worst.name}'s, with {_format_shared_score(worst)}; {agreed}"
 
 
 def _ledger_rows(status: NodeStatus, ledger: LedgerStatus) -> Iterator[Row]:

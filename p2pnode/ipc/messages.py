@@ -192,6 +192,7 @@ class Evaluation(Scores):
         reported: The names and values of a custom training loop's metrics, or of a collection's.
         sums: What members can pool, by name; see `status/metric_sums.py`.
         model: A digest of the evaluated weights, if there are `sums`.
+        worse_than_start: In `scalars` mode, the figures if the initial weights are clearly better.
     """
 
     test_loss: float
@@ -201,6 +202,7 @@ class Evaluation(Scores):
     reported: tuple[tuple[str, float], ...] = ()
     sums: tuple[tuple[str, tuple[float, ...]], ...] = ()
     model: str = ""
+    worse_than_start: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,10 +247,12 @@ class SaveModel(Request[None]):
     """Atomically write only the current model, as safetensors.
 
     The trainer adds `steps` and `schema` to `metadata`. The request may fail with ConfigError.
+    With `keeps_adapter`, a `SubspaceAdapter` is saved as it is trained, and not merged.
     """
 
     path: Path
     metadata: dict[str, str]
+    keeps_adapter: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,9 @@ from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
 
 UPDATE_ENTRIES = 64  # For `guard`, whose checks should cost less than these gradients. Not tuned.
+# A starting member can't count the authors yet, so its forecast is too small. Without a warm-up, 16
+# members first fell 25 points below their start.
+WARMUP_ENTRIES = 200
 TIES_MAX = 100  # In a row, before they are reported. Not tuned.
 COARSE_REWARD = with_hints(
     "the reward seldom changes with the model", "use a finer-grained reward, or a larger batch_size"
@@ -115,7 +118,9 @@ class ScalarsLearner(LedgerLearner):
                 break
             self._ties = 0 if gradient else self._ties + 1
             self._count_step()
-            code = self.model.config.encode(gradient, age=sum(self.model.counts.values()))
+            age = sum(self.model.counts.values())
+            warmup = (position + 1) / WARMUP_ENTRIES
+            code = self.model.config.encode(gradient, age, factor_max=warmup)
             self.model.add_own(EntryRange(self.model.log, position, code), peers)
             codes += code
             losses.append(loss)

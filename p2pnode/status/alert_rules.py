@@ -128,6 +128,16 @@ def _training_alerts(status: NodeStatus) -> Iterator[Alert]:
         )
     if status.data_problem:
         yield _alert(AlertCode.BAD_DATA, Severity.WARNING, status.data_problem, "correct the data")
+    if status.worse_than_start:
+        yield _alert(
+            AlertCode.WORSE_THAN_START,
+            Severity.WARNING,
+            "on local test data, the shared model is clearly worse than the run's initial weights: "
+            f"{status.worse_than_start}",
+            "compare the members' scores with `p2pnode status --swarm`",
+            "if their class frequencies differ, start a new run with BalancedCrossEntropy",
+            "or start a new run with a SubspaceAdapter, or with a lower lr",
+        )
 
 
 def _privacy_alerts(status: NodeStatus) -> Iterator[Alert]:

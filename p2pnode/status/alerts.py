@@ -52,6 +52,7 @@ class AlertCode(StrEnum):
     PEER_FAULTS = "peer-faults"
     PUBLISHING_HELD_BACK = "publishing-held-back"
     LEDGER_CONFLICT = "ledger-conflict"
+    WORSE_THAN_START = "worse-than-start"
     MODEL_KEPT = "model-kept"
     RUN_ROLLED_BACK = "run-rolled-back"
     CHECKPOINT_ON_PROBATION = "checkpoint-on-probation"

@@ -359,6 +359,7 @@ class NodeStatus(NodeReport):
     # Evaluation
     metric: str | None = None  # Name of the task's metric.
     start_loss: float | None = None  # The first test loss since the node's start.
+    worse_than_start: str | None = None  # Both figures, if the initial weights are clearly better.
     scores: Scores = NO_SCORES  # The latest evaluation. A value that is not finite is None.
     evaluated: bool = False  # True if the model has not changed since then.
     reported_metrics: Mapping[str, float | None] = field(default_factory=dict)

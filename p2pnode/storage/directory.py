@@ -42,6 +42,7 @@ METADATA_FILE = "metadata.safetensors"  # Their header, which a task needs to bu
 # Initial values of the frozen parameters that a loop changes, such as a target network's.
 FROZEN_FILE = "frozen.json"
 LOCAL_MODEL_FILE = "local.safetensors"  # A loop's own final weights.
+BASE_FILE = "base.safetensors"  # The weights into which an export merges a `SubspaceAdapter`.
 ADAPTER_FILE = "adapter_config.json"  # The name that PEFT expects.
 # Training loops without a `data_dir` use a directory per swarm in here, below the default one.
 LOOPS = "loops"

@@ -14,6 +14,7 @@ from p2pnode.storage.safetensors import HEADER_BYTES_MAX, LENGTH_BYTES
 
 HEADER_KEY = "swarm_metadata"
 STATISTICS_KEY = "shared_statistics"  # A name in the metadata. Its value is None until it is fixed.
+ADAPTER_KEY = "subspace_adapter"  # A name in the metadata; see `tasks.adapter`.
 
 
 def validate_metadata(values: object, argument: str = "metadata") -> Metadata:
@@ -83,6 +84,12 @@ def stored_metadata(directory: Path) -> Metadata | None:
     """Return the metadata of the run in `directory`, if it is known yet."""
     metadata = read_metadata(directory / INITIAL_WEIGHTS_FILE)
     return read_metadata(directory / METADATA_FILE) if metadata is None else metadata
+
+
+def has_adapter(directory: Path) -> bool:
+    """Return True if the run in `directory` trains a `SubspaceAdapter`."""
+    metadata = stored_metadata(directory)
+    return metadata is not None and ADAPTER_KEY in dict(metadata.digests)
 
 
 def check_metadata(metadata: Metadata, directory: Path) -> None:

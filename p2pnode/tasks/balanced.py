@@ -10,6 +10,9 @@ arXiv 2007.10740), and for federated learning FedLC (Zhang et al. 2022, arXiv 22
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 
 import torch
@@ -20,16 +23,28 @@ from torch.nn.functional import cross_entropy
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.tasks.task import Task
 
+_is_training = ContextVar("is_training", default=False)
+
+
+@contextmanager
+def training_without_gradients() -> Iterator[None]:
+    """Make `BalancedCrossEntropy` adjust its logits under `no_grad`, even inside another loss."""
+    token = _is_training.set(True)
+    try:
+        yield
+    finally:
+        _is_training.reset(token)
+
 
 class BalancedCrossEntropy:
     """Like `torch.nn.functional.cross_entropy`, but corrected for the local class frequencies.
 
-    Use it in `models` and `modest` mode. `sparse` mode corrects for differing data itself, and
-    this loss then lowers the accuracy. In that mode, a node replaces it in a `Task` with plain
-    cross-entropy. It cannot do so in a training loop.
+    Use it in `models`, `modest` and `scalars` mode. `sparse` mode corrects for differing data
+    itself, and this loss then lowers the accuracy. In that mode, a node replaces it in a `Task`
+    with plain cross-entropy. It cannot do so in a training loop.
 
     Under `torch.no_grad()`, as during evaluation and in the validation check of a merge, it is
-    plain cross-entropy.
+    plain cross-entropy. The forward passes with which `scalars` mode trains are adjusted.
 
     Args:
         labels: The class indices of all local training samples, in any shape. Negative values are
@@ -70,7 +85,7 @@ class BalancedCrossEntropy:
         Raises:
             ValueError: `labels` contained a class for which the model has no output.
         """
-        if not torch.is_grad_enabled():
+        if not (torch.is_grad_enabled() or _is_training.get()):
             return cross_entropy(outputs, targets)
         classes = outputs.shape[min(1, outputs.dim() - 1)]
         if (

@@ -174,6 +174,70 @@ class Metric:
     is_mean: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class SubspaceAdapter:
+    """Freezes a pretrained model, and trains some of its layers in the subspace of their inputs.
+
+    An adapted layer computes `layer(x) + coefficients @ basis @ (x, 1)`. The basis holds the
+    whitened principal axes of the layer's inputs, and only the coefficients are trained. In
+    `scalars` mode, that learns much faster than whole weights or LoRA, with about the memory of
+    inference. An export has the original model's names and shapes.
+
+    The member that starts the run finds the bases, and the others download them. **They reveal the
+    principal components of that member's inputs to each adapted layer**, unless it has
+    `public_data`. It uses a few backward passes through the adapted layers, if the model has any.
+
+    Source: LoRA with a frozen first factor (Zhang et al. 2023, arXiv 2308.03303), which is taken
+    from the inputs (Paischer et al. 2024, arXiv 2410.07170).
+
+    Attributes:
+        layers: Names as in `model.named_modules()`, or patterns with `*`. A name selects all linear
+            and convolutional layers inside. By default, the last three that affect the loss.
+        rank: Axes per layer.
+        whitening: Each axis is divided by its standard deviation to this power, from 0 to 1. With
+            0.5, a model that is far from its optimum learns faster, but many members swing more.
+        public_data: Samples for the bases, in the format of `Task.train_data`. A privacy budget
+            and a `SampleBuffer` require them.
+
+    Raises:
+        ConfigError: `layers`, `rank` or `whitening` is invalid.
+
+    Example:
+        ```python
+        Task(model, train_data, test_data, loss, optimizer, adapter=SubspaceAdapter())
+        ```
+    """
+
+    layers: Sequence[str] | None = None
+    _: KW_ONLY
+    rank: int = 32
+    whitening: float = 1.0
+    public_data: Data | None = field(default=None, repr=False)
+
+    def __post_init__(self) -> None:
+        layers: object = self.layers
+        is_list = isinstance(layers, list | tuple) and all(isinstance(each, str) for each in layers)
+        if layers is not None and not (is_list and layers):
+            raise ConfigError(
+                f"invalid adapter layers: expected a list of names, found {layers!r:.80}",
+                "pass names such as ['head', 'blocks.5']",
+                code=ErrorCode.INVALID_VALUE,
+                subject="layers",
+            )
+        if type(self.rank) is not int or self.rank < 1:
+            raise ConfigError(
+                f"invalid adapter rank: expected an integer from 1 on, found {self.rank!r}",
+                code=ErrorCode.INVALID_VALUE,
+                subject="rank",
+            )
+        if type(self.whitening) not in (int, float) or not 0 <= self.whitening <= 1:
+            raise ConfigError(
+                f"invalid whitening: expected a number from 0 to 1, found {self.whitening!r}",
+                code=ErrorCode.INVALID_VALUE,
+                subject="whitening",
+            )
+
+
 @dataclass
 class Task:
     """What a node learns: a model, its data, and either a loss and an optimizer or a reward.
@@ -187,7 +251,7 @@ class Task:
             so changes to a list in your program never reach it; use a `SampleBuffer` for that.
         test_data: The evaluation data, in the same format.
         loss: `loss(outputs, targets)` returns the mean over a batch, as a one-element tensor. In
-            `models` and `modest` mode, use `BalancedCrossEntropy` if the class frequencies differ
+            all modes but `sparse`, use `BalancedCrossEntropy` if the class frequencies differ
             between nodes.
         optimizer: `optimizer(parameters)` returns an optimizer for the trainable parameters. Hooks
             that it attaches work as in any training loop. Torch schedulers are refused: use
@@ -198,6 +262,8 @@ class Task:
             a name and a direction. The default is accuracy, if the task is a classification.
         scalars: Step sizes for `scalars` mode. By default, the swarm's creator calibrates them,
             and the others adopt them.
+        adapter: Trains a `SubspaceAdapter` in place of the model's own parameters. Use it for a
+            pretrained model in `scalars` mode.
         clip_norm: If set, gradients are clipped to this total norm.
         schedule: `schedule(age)` returns a factor for the learning rates. `age` counts the swarm's
             steps: it continues after a restart and catches up with the peers' models, so a node
@@ -247,6 +313,7 @@ class Task:
     _: KW_ONLY
     metric: Metric | Callable[[Any, Any], Tensor | float] | None = None
     scalars: ScalarsConfig | None = None
+    adapter: SubspaceAdapter | None = None
     clip_norm: float | None = None
     schedule: Callable[[int], float] | None = None
     precision: str | None = None

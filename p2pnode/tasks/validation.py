@@ -39,7 +39,7 @@ from p2pnode.tasks.evaluation import (
 from p2pnode.tasks.running_statistics import keep_evaluation_modes
 from p2pnode.tasks.samples import Batch, SampleError, Samples, leaves, moved, tensors_in
 from p2pnode.tasks.sharing import shared_schema
-from p2pnode.tasks.task import Metric, Task
+from p2pnode.tasks.task import Metric, SubspaceAdapter, Task
 from p2pnode.user_code.errors import RewardError, describe_type, failure_location
 
 NUM_TRIAL_SAMPLES = 2  # Enough for a layer that needs a batch; more would delay every start.
@@ -189,6 +189,10 @@ def _check_types(task: Task) -> None:
         )
     if task.scalars is not None and not isinstance(task.scalars, ScalarsConfig):
         raise wrong_type("scalars", "a p2pnode.ScalarsConfig or None")
+    if task.adapter is not None and not isinstance(task.adapter, SubspaceAdapter):
+        raise wrong_type("adapter", "a p2pnode.SubspaceAdapter(...) or None")
+    if task.adapter is not None and task.share is not None:
+        raise _invalid("share", "share has no effect with an adapter", "leave one of them out")
     if isinstance(task.schedule, LRScheduler):
         raise _invalid(
             "schedule",

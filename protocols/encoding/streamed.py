@@ -82,7 +82,7 @@ def source_of(model: Model, name: str) -> Source:
 def pieces(source: Source) -> Iterator[Tensor]:
     """Yield the elements in row-major order, as flat tensors that must not be changed."""
     count = source.numel()
-    read = _reader(source)
+    read = reader(source)
     for first in range(0, count, PIECE_ELEMENTS):
         yield read(first, min(count, first + PIECE_ELEMENTS))
 
@@ -107,7 +107,7 @@ def converted(source: Source, dtype: torch.dtype) -> Source:
     """Return `source` in another dtype. It follows later changes of `source`."""
     if source.dtype == dtype:
         return source
-    read = _reader(source)
+    read = reader(source)
     return StreamedTensor(tuple(source.shape), dtype, lambda *bounds: read(*bounds).to(dtype))
 
 
@@ -178,7 +178,8 @@ def check_source(spec: TensorSpec, source: Source) -> None:
     check_form(spec, source)
 
 
-def _reader(source: Source) -> Callable[[int, int], Tensor]:
+def reader(source: Source) -> Callable[[int, int], Tensor]:
+    """Return a function like `StreamedTensor.read`."""
     if isinstance(source, StreamedTensor):
         return source.read
     return partial(_read_range, source.detach())

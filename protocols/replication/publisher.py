@@ -15,6 +15,9 @@ from p2pnode.protocols.replication.peer_state import NEVER
 from p2pnode.protocols.wire.entries import SignedBatch
 from p2pnode.protocols.wire.identity import Identity
 
+# A young log waits only this fraction of its age, so that peers can soon count its author.
+WAIT_PER_AGE = 0.5
+
 
 class Publisher:
     """Publishes entries once they fill a batch or have waited for `batch_wait_s`.
@@ -34,6 +37,7 @@ class Publisher:
         self._identity = identity
         self._settings = settings
         self._waiting_since = now
+        self._first_entry_at = math.inf
         self.published_at = NEVER
 
     @property
@@ -41,12 +45,14 @@ class Publisher:
         """When the unpublished entries must be published, or infinity if there are none."""
         if not self._ledger.unpublished:
             return math.inf
-        return self._waiting_since + self._settings.batch_wait_s
+        age_s = max(0.0, self._waiting_since - self._first_entry_at)
+        return self._waiting_since + min(self._settings.batch_wait_s, WAIT_PER_AGE * age_s)
 
     def append(self, codes: bytes, now: float) -> None:
         """Add the entries of a finished round to the ledger."""
         if not self._ledger.unpublished:
             self._waiting_since = now
+        self._first_entry_at = min(self._first_entry_at, now)
         self._ledger.append_own(codes)
 
     def sign(self, now: float, *, flush: bool) -> Sequence[SignedBatch]:

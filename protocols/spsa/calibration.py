@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from p2pnode.protocols.encoding.tensors import HALF_DTYPES
 from p2pnode.protocols.spsa.config import SHIFT_MAX, ScalarsConfig
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.identity import PeerId, log_id
@@ -29,6 +30,7 @@ NUM_BATCHES = 24
 RADII = tuple(4.0**exponent for exponent in range(-8, 3))
 PASSES_MAX = 2 * NUM_BATCHES * (len(RADII) + 3)  # Also the center, and two values of epsilon.
 SATURATED = 0.7  # The fraction of the largest signal from which it counts as no longer growing.
+HALF_TIE_PER_RADIUS = 0.05  # In half precision, closer perturbations tie by rounding alone.
 # These were chosen together.
 SMOOTH_EPSILON_PER_RADIUS = 0.2
 STEPPED_EPSILON_PER_RADIUS = 0.8  # If small perturbations tie, as with an accuracy.
@@ -66,10 +68,11 @@ def calibrate(module: nn.Module, losses: Sequence[Loss]) -> ScalarsConfig:
     with torch.no_grad():
         batches = [(loss, center) for loss in losses if np.isfinite(center := loss())]
         noise = sum(abs(loss() - center) for loss, center in batches) / max(1, len(batches))
+    is_half = any(value.dtype in HALF_DTYPES for value in module.parameters())
     measure = cache(partial(_measure, model, batches))
     try:
         radius = _find_radius(measure)
-        epsilon = _choose_epsilon(measure, radius)
+        epsilon = _choose_epsilon(measure, radius, is_half=is_half)
         response = measure(epsilon) if radius else None
     finally:
         model.restore_base()
@@ -111,9 +114,11 @@ def _find_radius(measure: Callable[[float], _Response | None]) -> float:
     return min(curved_at, float(saturated_at))
 
 
-def _choose_epsilon(measure: Callable[[float], _Response | None], radius: float) -> float:
+def _choose_epsilon(
+    measure: Callable[[float], _Response | None], radius: float, *, is_half: bool
+) -> float:
     """A stepped reward is smoothed by a wide perturbation, unless that ruins the model."""
-    closest = measure(RADII[0])
+    closest = measure(HALF_TIE_PER_RADIUS * radius if is_half else RADII[0])
     if closest is not None and not closest.is_mostly_tied:
         return SMOOTH_EPSILON_PER_RADIUS * radius
     wide = measure(WIDE_EPSILON_PER_RADIUS * radius)

@@ -138,15 +138,17 @@ class ScalarsConfig:
         # The words are part of the protocol.
         return sha256(f"p2pnode/1 recipe {self.code} constant ".encode() + numbers).digest()
 
-    def encode(self, gradient: float, age: int = 0) -> bytes:
+    def encode(self, gradient: float, age: int = 0, *, factor_max: float = 1.0) -> bytes:
         """Return the entry for `gradient`, measured on a sum of `age` entries.
+
+        The rate is at most `factor_max` times `lr`, unless the code is `sign`.
 
         Raises:
             ValueError: The gradient is not finite.
         """
-        if self.horizon and math.isfinite(gradient):
-            decay = max(DECAY_MIN, 1 / math.sqrt(1 + age / self.horizon))
-            gradient = decay * max(-self.scale, min(gradient, self.scale))
+        decay = max(DECAY_MIN, 1 / math.sqrt(1 + age / self.horizon)) if self.horizon else 1.0
+        if math.isfinite(gradient):
+            gradient = min(decay, factor_max) * max(-self.scale, min(gradient, self.scale))
         return self.rule.encode(gradient, self.scale)
 
     def weights(self, codes: bytes) -> Integers:

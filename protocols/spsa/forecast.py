@@ -1,9 +1,12 @@
 """Predict the entries that peers have made, but that have not arrived yet.
 
 Entries travel in batches. Meanwhile, each of N members corrects the same error, so that their sum
-overshoots N-fold and diverges. A member therefore measures its gradients at the sum plus a multiple
-of its own recent entries, as in CoCoA+ (Ma et al. 2015, arXiv 1502.03508). The forecast is local:
-it never enters the sum, and shrinks as the real entries arrive.
+overshoots N-fold and diverges. A member therefore measures its gradients as if each peer had made
+the same recent entries, as in CoCoA+ (Ma et al. 2015, arXiv 1502.03508). The forecast is local: it
+never enters the sum, and shrinks as the real entries arrive.
+
+Half of that forecast would leave an overshoot of nearly two, which converges only without delays.
+Sixteen members then fell to the level of chance, even at a quarter of the rate.
 """
 
 from __future__ import annotations
@@ -13,9 +16,6 @@ from collections.abc import Iterable
 from p2pnode.protocols.encoding.tensors import blocks
 from p2pnode.protocols.spsa.sums import Entry, Sums
 
-# Of an own entry, per peer. A half keeps the overshoot below two, which converges. More would only
-# amplify the noise.
-SHARE = 0.5
 ENTRIES_PER_PEER_MAX = 256  # A batch of the default size. A slower peer is not waited for.
 
 
@@ -38,7 +38,7 @@ class Forecast:
         if self.sums is None:
             self.sums = Sums(self._like.values.numel(), self._like.values.device)
         for key, weight in own_entries:
-            self.sums.add([(key, round(SHARE * peers * weight))])
+            self.sums.add([(key, peers * weight)])
             self._expected += peers
 
     def settle(self, arrived: int) -> None:

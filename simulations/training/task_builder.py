@@ -39,6 +39,7 @@ from p2pnode.simulations.training.networks import (
 from p2pnode.simulations.training.outliers import DATA_OUTLIERS
 from p2pnode.simulations.training.pretraining import pretrain
 from p2pnode.simulations.training.state import cloned
+from p2pnode.tasks.adapter import Bases, adapt, choose_bases
 from p2pnode.tasks.balanced import BalancedCrossEntropy, without_balancing
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.loading import make
@@ -75,6 +76,7 @@ class TaskBuilder:
         self._arrays = SharedArrays()
         self._shift: Shift | None = None
         self._pretrained: State | None = None
+        self._bases: Bases | None = None
         self.backdoor_samples: Samples | None = None
         split = scenario.split
         self._split = load_function("split", split) if is_user_code(split) else split
@@ -155,7 +157,19 @@ class TaskBuilder:
         # Balance the loss by the samples that the node actually has.
         if isinstance(task.loss, BalancedCrossEntropy) and is_plain(shards[index]):
             task.loss = BalancedCrossEntropy(require_tensors(shards[index], "task")[1])
+        if task.adapter is not None:
+            self._adapt(task, row, shards[index])
         return task
+
+    def _adapt(self, task: Task, row: int, data: Data) -> None:
+        """Node 0 finds the bases, as a swarm's creator does."""
+        if self._bases is None and row == 0:
+            creator = dataclasses.replace(task, train_data=data)
+            self._bases = choose_bases(creator, is_private=task.private is not None)
+        elif self._bases is None:
+            self.build(0, {})
+        assert self._bases is not None
+        adapt(task, self._bases)
 
     def _set_optimizer(self, task: Task) -> None:
         scenario = self._scenario

@@ -81,7 +81,7 @@ class DatedModelSaver:
         )
         try:
             path = await asyncio.to_thread(dated_models.next_path, self._directory)
-            await self._trainer.ask(SaveModel(path, metadata))
+            await self._trainer.ask(SaveModel(path, metadata, keeps_adapter=True))
             removed = await asyncio.to_thread(self._remove_excess)
         except (OSError, ConfigError, DiskError, TrainerError) as error:
             self.failure = str(error)

@@ -136,6 +136,7 @@ def _with_training(
         harmful=tuple(peer_text(peer) for peer in gossip.harmful),
         trainer=_trainer(parts, core),
         data_problem=metrics.trouble or None,
+        worse_than_start=(metrics.evaluation and metrics.evaluation.worse_than_start) or None,
         privacy=_privacy(core.privacy, parts.config),
         metric=parts.ready.metric,
         start_loss=metrics.start_loss,

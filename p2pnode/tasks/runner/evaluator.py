@@ -20,13 +20,17 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.codec import PAYLOAD_BYTES_MAX
 from p2pnode.ipc.messages import Evaluation
 from p2pnode.ipc.watchdog import Heartbeat
+from p2pnode.learning.adapter.layers import Adaptation
+from p2pnode.learning.adapter.merging import merged_state
 from p2pnode.learning.digest import weights_digest
 from p2pnode.learning.files.model_files import save_model
 from p2pnode.learning.learner import Learner
-from p2pnode.protocols.encoding.tensors import named_tensors, state_of
-from p2pnode.tasks.evaluation import evaluate_module, find_nonfinite_samples
+from p2pnode.learning.scalars import ScalarsLearner
+from p2pnode.protocols.encoding.tensors import Model, named_tensors, state_of
+from p2pnode.tasks.evaluation import Score, evaluate_module, find_nonfinite_samples, resolve_metric
 from p2pnode.tasks.runner.evaluation_sums import PredictionCollector
 from p2pnode.tasks.runner.predictor import copy_for_numpy, numpy_dtype
+from p2pnode.tasks.runner.start_comparison import StartComparison
 from p2pnode.tasks.training.host import TaskHost
 from p2pnode.tasks.training.local_data import UnrestrictedData
 from p2pnode.tasks.training.local_steps import LocalSteps
@@ -63,6 +67,7 @@ class ModelEvaluator:
         self._baseline = baseline
         self._heartbeat = heartbeat
         self._has_searched_faulty_samples = False
+        self._start: StartComparison | None = None
         self._predictions = PredictionCollector()  # Filled by the last call of `_score`.
 
     def evaluate(self, steps: int) -> Evaluation:
@@ -84,6 +89,7 @@ class ModelEvaluator:
         test = self._data.test
         samples = len(test) - len(test.left_out)
         sums = predictions.sums(loss=loss, count=samples)
+        worse_than_start = self._compare_with_start((loss, metric), samples)
         return Evaluation(
             test_loss=loss,
             test_metric=metric,
@@ -95,17 +101,33 @@ class ModelEvaluator:
             reported=tuple(named.items()),
             sums=tuple((name, tuple(values)) for name, values in sums.items()),
             model=digest,
+            worse_than_start=worse_than_start,
         )
+
+    def _compare_with_start(self, score: Score, samples: int) -> str:
+        """Only `scalars` mode has no rule that drops or refuses harmful steps."""
+        learner = self._learner
+        if not isinstance(learner, ScalarsLearner):
+            return ""
+        if self._start is None:
+            initial = score
+            if learner.model.counts:
+                with self._host.holding(learner.scorer.initial_weights()):
+                    initial = self._score(self._model)
+            self._start = StartComparison(initial, resolve_metric(self._data.task))
+        return self._start.update(score, samples=samples)
 
     def export(self, path: Path, metadata: dict[str, str]) -> None:
         """Write the shared model to `path`, or raise ConfigError."""
         with self._host.holding(self._learner.shared_weights(), is_shared=True):
             save_model(self._model, path, metadata)
 
-    def encode_weights(self) -> bytes:
+    def encode_weights(self, adaptation: Adaptation | None) -> bytes:
         """Return the shared model's whole `state_dict` as safetensors, or raise ConfigError."""
         with self._host.holding(self._learner.shared_weights(), is_shared=True):
-            state = dict(named_tensors(self._model))
+            state: Model = dict(named_tensors(self._model))
+            if adaptation is not None:
+                state = merged_state(self._model, adaptation)
             size = sum(value.numel() * numpy_dtype(value).itemsize for value in state.values())
             if size > PAYLOAD_BYTES_MAX:
                 raise ConfigError(

@@ -12,6 +12,7 @@ from p2pnode.config.privacy import Private
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.privacy.budget import Budget
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES, parameters_of
+from p2pnode.tasks.adapter import adapt, choose_bases
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.devices import select_device, suggesting_cpu
 from p2pnode.tasks.evaluation import mean_loss, resolve_metric, trained_parameters
@@ -107,6 +108,8 @@ def inspect_task(name: str, shard: Shard, device: str, private: Private | None =
     private = resolve_private(task, private)
     with suggesting_cpu(torch_device):
         data = load_data(name, task, shard, torch_device)
+        if task.adapter is not None:
+            adapt(task, choose_bases(task, is_private=private is not None))
         if task.reward:
             trial = _try_reward(name, task, data.train, data.test)
         else:

@@ -10,13 +10,15 @@ from __future__ import annotations
 
 import math
 import threading
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
 
-from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.errors import ConfigError, DiskError, ErrorCode, with_hints
 from p2pnode.ipc.messages import (
     DescribeLackOfProgress,
     Evaluation,
@@ -25,10 +27,12 @@ from p2pnode.ipc.messages import (
     ReadWeights,
     Ready,
     SamplesRead,
+    SaveModel,
     Start,
     TrainerSettings,
 )
 from p2pnode.ipc.watchdog import Heartbeat
+from p2pnode.learning.adapter.merging import export_merged, write_base
 from p2pnode.learning.files.initial_buffers import SwarmBuffers
 from p2pnode.learning.files.initial_frozen import quantization_warnings
 from p2pnode.learning.mode import resolve_mode
@@ -49,6 +53,7 @@ from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.frozen import summarize_frozen
 from p2pnode.storage.exports import ServedModel
 from p2pnode.storage.runs import data_directory_of
+from p2pnode.tasks.adapter import adapt_for_run
 from p2pnode.tasks.balanced import task_for_mode
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.devices import suggesting_cpu
@@ -107,6 +112,7 @@ class TaskSession(Session):
         interrupt = interrupt or threading.Event()
         heartbeat = heartbeat or Heartbeat()
         self.warnings: list[str] = []
+        self._directory = blobs.parent
 
         device = startup.prepare_device(settings, heartbeat)
         shard = Shard(
@@ -142,6 +148,9 @@ class TaskSession(Session):
         self._is_private = budget is not None
         with suggesting_cpu(device):
             self.data = startup.load_data(settings.task, task, shard, device)
+            self._adaptation = adapt_for_run(
+                task, directory, is_private=self._is_private, beat=heartbeat.beat
+            )
             # Hash before the trial step, which changes a frozen teacher that follows the model.
             frozen = summarize_frozen(task.model)
             schema = startup.find_schema(
@@ -169,6 +178,9 @@ class TaskSession(Session):
                 is_private=self._is_private,
                 entries=entries,
             )
+        if self._adaptation is not None:
+            with suppress(DiskError):  # A node keeps learning with a full disk.
+                write_base(blobs.parent, task.model, self._adaptation, heartbeat.beat)
 
         # These need the untrained model, so they come before it is resumed.
         signals = make_signals(self.data, settings, heartbeat.beat, is_private=self._is_private)
@@ -245,6 +257,12 @@ class TaskSession(Session):
             self.warnings += swarm_buffers.notices()
         self.warnings += quantization_warnings(blobs.parent, frozen)
 
+    def answer(self, request: Request[Any]) -> Any:
+        match request:
+            case SaveModel(path, metadata, keeps_adapter=False) if self._adaptation is not None:
+                return export_merged(partial(self.save, metadata=metadata), self._directory, path)
+        return super().answer(request)
+
     def _answer_other(self, request: Request[Any]) -> Any:
         match request:
             case Start():
@@ -254,7 +272,7 @@ class TaskSession(Session):
             case TakeSteps():
                 return self.train_locally(request)
             case ReadWeights():
-                return self._evaluator.encode_weights()
+                return self._evaluator.encode_weights(self._adaptation)
             case Predict(inputs):
                 with self.host.holding(self.learner.shared_weights(), is_shared=True):
                     return self._predictor.predict(inputs)

@@ -32,6 +32,7 @@ from p2pnode.protocols.encoding.streamed import StreamedModel, converted
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
+from p2pnode.tasks.adapter import adapt, bases_of
 from p2pnode.tasks.balanced import task_for_mode
 from p2pnode.tasks.devices import select_device
 from p2pnode.tasks.evaluation import placed, trained_parameters
@@ -159,6 +160,8 @@ def make_baseline(
             subject="evaluate_alone",
         )
     placed(twin, data.device)
+    if twin.adapter is not None:
+        adapt(twin, bases_of(data.task))
     load_state(twin.model, state_of(model))
     rng = make_rng(settings, RandomStream.BATCH_ORDER, 0)
     return LocalSteps(twin, data.train, rng, interrupt, heartbeat)

@@ -16,6 +16,7 @@ from p2pnode.learning.scalars import LossError
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.wire.identity import PeerId, log_id
+from p2pnode.tasks.balanced import training_without_gradients
 from p2pnode.tasks.samples import Samples, Shuffled
 from p2pnode.tasks.task import Task
 from p2pnode.user_code.errors import RewardError, failure_location
@@ -49,7 +50,7 @@ class TaskLosses:
 
         def compute_loss() -> float:
             rewind_generators()
-            with _reporting_faults():
+            with _reporting_faults(), training_without_gradients():
                 loss = self._task.loss(call_model(self._task.model, inputs), targets)
                 return float(loss)
 

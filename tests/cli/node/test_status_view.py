@@ -72,6 +72,18 @@ def text_with(peers: int = 0, **fields: Any) -> str:
     return "\n".join(shown(document(peers, **fields)))
 
 
+def test_scalars_mode_shows_the_worst_view_beside_the_agreed_model() -> None:
+    members = [
+        {"id": name, "name": name, "metric": "accuracy", "value": 1 - loss, "test_loss": loss}
+        for name, loss in (("alice", 0.2), ("bob", 0.3))
+    ]
+    fields = {"mode": "scalars", "metric": "accuracy", "members": members, "test_metric": 0.8}
+    for is_settled in (False, True):
+        text = text_with(1, ledger={"settled": is_settled}, evaluated=True, **fields)
+        assert "worst is bob's, with accuracy 70.0 %" in text
+        assert ("agreed model has accuracy 80.0 %" in text) is is_settled
+
+
 def test_first_lines_answer_four_questions_without_internals() -> None:
     learning = document(
         1,

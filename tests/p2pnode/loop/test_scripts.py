@@ -44,6 +44,7 @@ OFTEN = {"P2PNODE_CYCLE_S": 0.05}
     ("name", "other", "length", "package"),
     [
         ("custom_loop", "several_gpus", {"TRAIN_EPOCHS": 30}, "torch"),
+        ("forward_only", "forward_only", {"TRAIN_STEPS": 1500}, "torch"),
         pytest.param(
             "lightning_module",
             "lightning_module",

@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from p2pnode import Shard, Task
+from p2pnode import Shard, SubspaceAdapter, Task
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import ask
 from p2pnode.tasks.digits import digits
@@ -125,12 +125,20 @@ def test_whole_models_end_alike_and_with_pooled_statistics(
     torch.testing.assert_close(one_exported_model(daemon("ann", **settings)), final, rtol=0, atol=0)
 
 
-def test_scalars_daemons_take_their_planned_steps_and_end_with_one_model(daemon: Start) -> None:
-    settings = {"mode": "scalars", "min_members": 2, "shard_count": 2}
-    ann = daemon("ann", steps=70, **settings)
-    bob = daemon("bob", steps=130, join=[ann.wait_ready()], shard_index=1, **settings)
-    one_exported_model(ann, bob)
-    assert "ann (70 steps), bob (130 steps)" in bob.log.read_text()
+def adapted(shard: Shard) -> Task:
+    return replace(normalized(shard), scalars=None, adapter=SubspaceAdapter(whitening=0.5))
+
+
+def test_scalars_daemons_take_their_steps_and_export_the_original_model(daemon: Start) -> None:
+    settings = {"mode": "scalars", "task": f"{__name__}:adapted", "min_members": 2}
+    ann = daemon("ann", steps=700, **settings)
+    bob = daemon("bob", steps=1300, join=[ann.wait_ready()], shard_index=1, **settings)
+    final = one_exported_model(ann, bob)
+    assert "ann (700 steps), bob (1,300 steps)" in bob.log.read_text()
+    task = normalized(Shard())
+    task.model.load_state_dict(final)
+    inputs, labels = task.test_data
+    assert (task.model.eval()(inputs).argmax(1) == labels).float().mean() > 0.7
 
 
 def test_a_creator_that_is_cut_off_finishes_only_by_force(daemon: Start) -> None:

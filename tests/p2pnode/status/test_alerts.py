@@ -60,6 +60,7 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     ),
     AlertCode.TRAINER_RESTARTED: ({"trainer": {"restarts": 4}}, "4"),
     AlertCode.BAD_DATA: ({"data_problem": "sample 150"}, "sample 150"),
+    AlertCode.WORSE_THAN_START: ({"worse_than_start": "loss 2 against 1"}, "2 against 1"),
     AlertCode.PRIVACY_BUDGET_SPENT: ({"privacy": PRIVACY | {"state": "spent"}}, "epsilon 3"),
     AlertCode.STORAGE_FAILING: ({"storage_failures": {"state": "disk full"}}, "disk full"),
     AlertCode.SINK_FAILING: ({"metrics": [{"sink": "wandb", "error": "no route"}]}, "no route"),

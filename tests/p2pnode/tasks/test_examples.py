@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from p2pnode.errors import ConfigError
-from p2pnode.ipc.messages import TrainerSettings
+from p2pnode.ipc.messages import SaveModel, TrainerSettings
 from p2pnode.protocols.api.jobs import TakeSteps
 from p2pnode.tasks.loading import load_task
 from p2pnode.tasks.runner.inspection import Findings, inspect_task
@@ -91,29 +91,30 @@ def import_reviews(monkeypatch: pytest.MonkeyPatch, model: str) -> Any:
 
 
 @pytest.mark.third_party
-def test_reviews_match_the_whole_language_model_and_are_learned_without_gradients(
+def test_reviews_are_learned_without_gradients_and_load_into_the_original_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The labels contradict the prompt, so that the pretrained model has something to learn."""
     reviews = import_reviews(monkeypatch, "distilbert/distilroberta-base")
-    texts = ["awful , dull and far too long .", "i loved it ."] * 20
-    monkeypatch.setattr(reviews, "read_reviews", lambda: (texts, torch.tensor([1, 0] * 20)))
-    monkeypatch.setattr(reviews, "cached_assets_path", lambda *_: tmp_path)
+    texts = ["awful .", "i loved it ."] * 8
+    monkeypatch.setattr(reviews, "read_reviews", lambda: (texts, torch.tensor([1, 0] * 8)))
+    monkeypatch.setattr(reviews, "TEST_REVIEWS", 12)
     (tmp_path / "blobs").mkdir()
-    task = "reviews:make_task(num_reviews=40)"
-    settings = TrainerSettings(task, mode="scalars", is_invited=True, author=bytes(32))
+    settings = TrainerSettings(
+        "reviews:make_task", mode="scalars", is_invited=True, author=bytes(32)
+    )
     node = TaskSession(settings, tmp_path / "blobs")
-
-    whole, tokenizer = reviews.pretrained()
-    tokens = tokenizer(reviews.PROMPT.format(texts[1]), return_tensors="pt").input_ids
-    answers = tokenizer.encode(" terrible great", add_special_tokens=False)
-    expected = whole(tokens).logits[tokens == tokenizer.mask_token_id][:, answers]
-    outputs = node.data.task.model(node.data.test.take([1]).inputs)
-    torch.testing.assert_close(outputs, expected, rtol=1e-4, atol=1e-4)
-
     before = node.evaluate().test_loss
     node.train_locally(TakeSteps(0, 200))
     assert node.evaluate().test_loss < before / 2
+
+    node.answer(SaveModel(tmp_path / "model.safetensors", {}))
+    node.data.task.model.config.save_pretrained(tmp_path)
+    whole = reviews.RobertaForMaskedLM.from_pretrained(tmp_path)
+    model = node.data.task.model
+    tokens = node.data.test.take([1]).inputs
+    expected = whole(**tokens).logits[tokens["input_ids"] == model.mask][:, model.answers]
+    torch.testing.assert_close(model(**tokens), expected, rtol=1e-4, atol=1e-3)
 
 
 @pytest.mark.third_party

@@ -62,8 +62,8 @@ def test_partitions_merge_without_losing_entries() -> None:
 
 def test_pause_stops_training_and_publishes_everything() -> None:
     swarm = ledger_swarm(3, batch_wait_s=1000.0, batch_entries=100_000)
-    swarm.run(10)
-    assert all(status.unpublished > 100 for status in swarm.statuses())
+    while not all(status.unpublished > 100 for status in swarm.statuses()):
+        swarm.run(1)  # The batches of a young log wait less.
     swarm.settle(20)
     rounds = len(swarm.effects(fx.TakeSteps))
     jobs = len(swarm.effects(fx.Send))

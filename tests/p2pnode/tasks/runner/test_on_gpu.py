@@ -16,11 +16,12 @@ from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode.errors import ErrorCode
-from p2pnode.ipc.messages import TrainerSettings
+from p2pnode.ipc.messages import SaveModel, TrainerSettings
 from p2pnode.protocols.api.jobs import TakeSteps
 from p2pnode.protocols.encoding import ENCODINGS, PLAIN, tensors
 from p2pnode.protocols.encoding.streamed import copy_to_cpu
@@ -28,7 +29,7 @@ from p2pnode.protocols.encoding.tensors import State, state_of
 from p2pnode.protocols.merging import RULES
 from p2pnode.tasks.devices import resolve_device
 from p2pnode.tasks.runner.session import TaskSession
-from p2pnode.tasks.task import Shard, Task
+from p2pnode.tasks.task import Shard, SubspaceAdapter, Task
 from tests.support.commands import command
 from tests.support.errors import raises
 from tests.support.gpu import GpuProcess, gpu_process
@@ -159,6 +160,29 @@ def test_auto_runs_a_task_written_for_the_cpu(
     gpu: GpuProcess, tmp_path: Path, task: Callable[[Shard], Task]
 ) -> None:
     assert gpu.run(train_and_evaluate, tmp_path, task, mode="auto", is_invited=True) == "cuda"
+
+
+def adapted(shard: Shard) -> Task:
+    task = make_task(shard)
+    width = task.train_data[0].shape[1]
+    layers = (nn.Unflatten(1, (1, width)), nn.Conv1d(1, 2, 3, padding=1), nn.Flatten())
+    model = nn.Sequential(*layers, nn.Linear(2 * width, 2))
+    return replace(task, model=model, scalars=None, adapter=SubspaceAdapter())
+
+
+def export_adapter(directory: Path) -> None:
+    node = start(directory, adapted, mode="scalars", is_invited=True)
+    node.train_locally(TakeSteps(0, 50))
+    node.answer(SaveModel(directory / "out", {}))
+    original = adapted(Shard())
+    original.model.load_state_dict(load_file(directory / "out"))
+    inputs, labels = original.test_data
+    loss = cross_entropy(original.model(inputs), labels).item()
+    assert loss == pytest.approx(node.evaluate().test_loss, rel=1e-3)
+
+
+def test_trains_and_exports_an_adapter(gpu: GpuProcess, tmp_path: Path) -> None:
+    gpu.run(export_adapter, tmp_path)
 
 
 def follow_the_hint(directory: Path, mode: str) -> None:

@@ -1,0 +1,1 @@
+"""Learning from forward passes alone, in `scalars` mode."""
