@@ -339,7 +339,7 @@ def _copy_checkpoint(directory: Path, path: Path) -> None:
     from p2pnode.storage import checkpoints  # Imports numpy, which other commands don't need.
 
     try:
-        checkpoints.export(directory, path)
+        checkpoints.export(directory, path, keeps_adapter=True)
     except FileNotFoundError:
         raise NotRunning(
             f"no model was saved in {directory}", "resume that run", "choose another with --run"

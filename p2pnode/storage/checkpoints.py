@@ -13,9 +13,11 @@ from dataclasses import asdict, dataclass, replace
 from hashlib import file_digest
 from pathlib import Path
 
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.storage import durable
 from p2pnode.storage.checksums import add_checksum, remove_checksum
 from p2pnode.storage.exports import PARTIAL_KEY, SAVED_AT_KEY, SERVED_MODEL_KEY, WRAPPED_KEY
+from p2pnode.storage.metadata import has_adapter
 from p2pnode.storage.safetensors import extract, read_header
 
 DIRECTORY = "checkpoints"
@@ -186,18 +188,26 @@ def list_checkpoints(directory: Path, warnings: list[str]) -> list[Checkpoint]:
     return sorted(checkpoints, key=lambda checkpoint: -checkpoint.number)
 
 
-def export(directory: Path, out: Path) -> int:
+def export(directory: Path, out: Path, *, keeps_adapter: bool = False) -> int:
     """Write the model that a node served at its last checkpoint, and return its size in bytes.
 
     Args:
         directory: The run's directory.
         out: The file to write.
+        keeps_adapter: True if the caller merges the run's `SubspaceAdapter`, which needs torch.
 
     Raises:
+        ConfigError: The run has an adapter that the caller doesn't merge.
         FileNotFoundError: There is no intact checkpoint.
         ValueError: The checkpoint contains no model.
         OSError: `out` can't be written.
     """
+    if has_adapter(directory) and not keeps_adapter:
+        raise ConfigError(
+            "the run's checkpoint holds an adapter that has not been merged",
+            "stop the node, and run `p2pnode export`",
+            code=ErrorCode.MISPLACED_CALL,
+        )
     for checkpoint in list_checkpoints(directory / DIRECTORY, []):
         path = _model_path(directory / DIRECTORY, checkpoint.number)
         if _find_damage(path, checkpoint) is not None:

@@ -149,7 +149,8 @@ class Run:
             path: The file to write.
 
         Raises:
-            ConfigError: `path` has the suffix of another format.
+            ConfigError: `path` has the suffix of another format, or the run has a
+                `SubspaceAdapter`, which only `p2pnode export` can merge.
             OSError: The run has no intact checkpoint, or `path` can't be written.
         """
         check_suffix(Path(path))

@@ -149,16 +149,13 @@ def _objective(task: Task, batch: Batch) -> Tensor | None:
         outputs = call_model(task.model, batch.inputs)
         if not task.reward and _has_gradient(loss := task.loss(outputs, batch.targets)):
             return loss
-    parts = [(each * torch.randn_like(each)).sum() for each in _differentiable(outputs)]
+    differentiable = filter(_has_gradient, tree_leaves(outputs))
+    parts = [(each * torch.randn_like(each)).sum() for each in differentiable]
     return torch.stack(parts).sum() if parts else None
 
 
 def _has_gradient(value: object) -> bool:
     return isinstance(value, Tensor) and value.requires_grad
-
-
-def _differentiable(outputs: Any) -> list[Tensor]:
-    return list(filter(_has_gradient, tree_leaves(outputs)))
 
 
 def _find(
@@ -167,9 +164,8 @@ def _find(
     layers = layers_of(model)
     obstacles = find_obstacles(model)
     called = called_layers(model, next(forwards()))
-    for name in layers.keys() - called:
-        if name in obstacles:
-            obstacles[name] = obstacles[name] or "the model doesn't call it"
+    for name in obstacles.keys() - called:
+        obstacles[name] = obstacles[name] or "the model doesn't call it"
     if adapter.layers is None:
         selected = [name for name in called if name in obstacles and _is_trained(layers[name])]
     else:

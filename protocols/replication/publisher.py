@@ -20,7 +20,7 @@ WAIT_PER_AGE = 0.5
 
 
 class Publisher:
-    """Publishes entries once they fill a batch or have waited for `batch_wait_s`.
+    """Publishes entries once they fill a batch or have waited for up to `batch_wait_s`.
 
     Attributes:
         published_at: When this node last published, or `NEVER`.

@@ -52,7 +52,8 @@ class ScalarsConfig:
         scale: Gradient magnitude of the largest code. Larger gradients are clipped.
         code: How gradients are quantized: "log", "sign" or "float32".
         horizon: After the swarm has made n entries, the rate is lr / sqrt(1 + n / horizon), and at
-            least lr / 32. With 0 it is constant, which "sign" requires.
+            least lr / 32. With 0 it doesn't decay, which "sign" requires. Except with "sign", it
+            also warms up over the first 200 entries after each start.
         shift: Updates are accumulated in fixed point, in units of 2^-shift.
 
     Raises:

@@ -81,7 +81,7 @@ def test_examples_name_their_metrics() -> None:
 
 def import_reviews(monkeypatch: pytest.MonkeyPatch, model: str) -> Any:
     """Import examples/tasks/reviews.py, or skip the test if the hub does not serve `model`."""
-    pytest.importorskip("peft")
+    pytest.importorskip("transformers")
     try:
         importlib.import_module("transformers").AutoConfig.from_pretrained(model)
     except OSError as error:
@@ -122,6 +122,7 @@ def test_lora_shares_only_the_adapters_and_learns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Uses a real model from the hub and a few synthetic sentences."""
+    pytest.importorskip("peft")
     reviews = import_reviews(monkeypatch, "sentence-transformers/all-MiniLM-L6-v2")
     sides = {
         0: ("a dull film .", "awful and far too long .", "i was bored ."),
