@@ -220,7 +220,9 @@ class SparseShard:
 
     def weights(self) -> list[tuple[int, bytes]]:
         """Return the items of `Result.weights`."""
-        return list(pack_weights((node.index, node.model.state()) for node in self._nodes).items())
+        exported = self._learners.exported
+        models = ((node.index, exported(node.model.state())) for node in self._nodes)
+        return list(pack_weights(models).items())
 
     def _deliver(self, now: float) -> None:
         while self._in_flight and self._in_flight[0].arrives_at < now:

@@ -207,7 +207,7 @@ class Simulation:
             faults.update(status.faults)
             if index not in swarm.byzantine and (gossip := status.of(GossipStatus)):
                 gossips.append(gossip)
-        final_models = ((node.index, node.model()) for node in swarm.alive)
+        final_models = ((node.index, self.learners.exported(node.model())) for node in swarm.alive)
         return Result(
             scenario=scenario,
             trace_hash=world.trace_hash,

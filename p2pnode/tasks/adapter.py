@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.learning.adapter.bases import Forward, called_layers, find_bases
+from p2pnode.learning.adapter.bases import called_layers, find_bases, is_used_elsewhere
 from p2pnode.learning.adapter.layers import Adaptation, attach, find_obstacles
 from p2pnode.learning.forward import call_model
 from p2pnode.learning.random_state import keeping_random_state
@@ -111,15 +111,15 @@ def choose_bases(task: Task, *, is_private: bool, beat: Callable[[], None] = lam
     size = -(-task.batch_size // BATCH_PARTS)
     order = np.random.default_rng(0).permutation(len(samples))[: BATCHES * task.batch_size]
 
-    def forwards() -> Iterator[Forward]:
+    def batches() -> Iterator[Batch]:
         for first in range(0, len(order), size):
             beat()
-            for batch in samples.take_batches(order[first : first + size].tolist(), size):
-                yield partial(_objective, task, batch)
+            yield from samples.take_batches(order[first : first + size].tolist(), size)
 
     try:
         with keeping_random_state(task.model):
-            return _find(task.model, adapter, forwards)
+            # A loss may hold facts about private data, such as the frequencies of the classes.
+            return _find(task, batches, uses_loss=not (task.reward or is_private))
     except ConfigError:
         raise
     except Exception as error:
@@ -143,11 +143,16 @@ def _open_samples(task: Task, adapter: SubspaceAdapter, *, is_private: bool) -> 
     return Samples.of(task, "train_data", device)
 
 
-def _objective(task: Task, batch: Batch) -> Tensor | None:
-    """Return the loss if it has a gradient, or else a random projection of the outputs."""
+def _outputs(task: Task, batch: Batch) -> Any:
     with autocast(task, model_device(task.model)):
-        outputs = call_model(task.model, batch.inputs)
-        if not task.reward and _has_gradient(loss := task.loss(outputs, batch.targets)):
+        return call_model(task.model, batch.inputs)
+
+
+def _objective(task: Task, batch: Batch, *, uses_loss: bool) -> Tensor | None:
+    """Return the loss if it has a gradient, or else a random projection of the outputs."""
+    outputs = _outputs(task, batch)
+    with autocast(task, model_device(task.model)):
+        if uses_loss and _has_gradient(loss := task.loss(outputs, batch.targets)):
             return loss
     differentiable = filter(_has_gradient, tree_leaves(outputs))
     parts = [(each * torch.randn_like(each)).sum() for each in differentiable]
@@ -158,12 +163,14 @@ def _has_gradient(value: object) -> bool:
     return isinstance(value, Tensor) and value.requires_grad
 
 
-def _find(
-    model: nn.Module, adapter: SubspaceAdapter, forwards: Callable[[], Iterator[Forward]]
-) -> Bases:
+def _find(task: Task, batches: Callable[[], Iterator[Batch]], *, uses_loss: bool) -> Bases:
+    model = task.model
+    adapter = task.adapter
+    assert adapter is not None
+    run_model = partial(_outputs, task, next(batches()))
     layers = layers_of(model)
     obstacles = find_obstacles(model)
-    called = called_layers(model, next(forwards()))
+    called = called_layers(model, run_model)
     for name in obstacles.keys() - called:
         obstacles[name] = obstacles[name] or "the model doesn't call it"
     if adapter.layers is None:
@@ -181,9 +188,11 @@ def _find(
                 f"no layer can be adapted: {reasons or 'the model calls none that is trained'}",
                 "name linear or convolutional layers in SubspaceAdapter(layers=...)",
             )
-        bases = find_bases(
-            model, chosen, forwards(), rank=adapter.rank, whitening=adapter.whitening
-        )
+        if reused := [name for name in chosen if is_used_elsewhere(model, name, run_model)]:
+            obstacles |= dict.fromkeys(reused, "the model also uses its weight elsewhere")
+            continue
+        forwards = (partial(_objective, task, each, uses_loss=uses_loss) for each in batches())
+        bases = find_bases(model, chosen, forwards, rank=adapter.rank, whitening=adapter.whitening)
         if len(bases) == len(chosen):
             break
         obstacles |= dict.fromkeys(set(chosen) - bases.keys(), "it has no effect on the loss")

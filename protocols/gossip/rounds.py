@@ -231,7 +231,10 @@ class Rounds:
                 self._model.age = min(offer.age for offer in used)
             self._steps_since_merge = 0
         self._merged_at = turn.now
-        if self._is_replaced:
+        if self._is_replaced and not event.kept:
+            self._is_replaced = False  # Another member that has finished may still deliver.
+            self.local.distance = math.inf
+        elif self._is_replaced:
             self.merges_left = 0
         elif self.merges_only:
             self._pass_on(used if event.kept else (), turn)

@@ -137,7 +137,7 @@ def _learn(scenario: Scenario, lr_factor: float, *, evaluations: int, rows: int 
         bytes=sent,
         series=series,
         failures=find_failures(scenario, series, has_run_ended=True),
-        weights=pack_weights((node, learners.state(node)) for node in present)
+        weights=pack_weights((node, learners.exported(learners.state(node))) for node in present)
         if scenario.keep_weights
         else {},
         lr_factor=lr_factor,

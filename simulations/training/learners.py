@@ -25,6 +25,7 @@ from p2pnode.config.learning import AVERAGE
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
+from p2pnode.learning.adapter.merging import merged_state
 from p2pnode.learning.forward import holding
 from p2pnode.learning.privacy.budget import Budget
 from p2pnode.learning.random_state import seed_python_and_numpy
@@ -32,6 +33,7 @@ from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.learning.sharing import shared_buffer_names
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.encoding import encoding_named, settled, tensors, with_encoding
+from p2pnode.protocols.encoding.streamed import copy_to_cpu
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.protocols.registry import is_user_code
@@ -105,6 +107,7 @@ class Learners:
         builder = TaskBuilder(scenario, world, self.device, lr_factor)
         tasks = self._build_tasks(builder, nodes)
         _check_models(tasks)
+        self._adaptation = builder.adaptation
         # A node keeps its privacy budget when it restarts.
         self._budgets = [_budget(task, uses_gradients=mode.uses_optimizer) for task in tasks]
         learned = frozenset[str]()  # The buffers that training changes.
@@ -340,6 +343,14 @@ class Learners:
         """Return the steps after which the driver must stop a node's training, or infinity."""
         budget = self._budgets[row]
         return math.inf if budget is None else budget.private.steps
+
+    def exported(self, state: State) -> State:
+        """Return a node's final model as its user gets it, with any adapter merged."""
+        if self._adaptation is None:
+            return state
+        model = self._tasks[0].model
+        with holding(model, state):
+            return copy_to_cpu(merged_state(model, self._adaptation))
 
     def decode(self, data: bytes) -> State:
         """Decode a received model."""

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.adapter.layers import Adaptation
 from p2pnode.learning.files.model_files import load_state
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import State
@@ -63,6 +64,7 @@ class TaskBuilder:
     Attributes:
         backdoor_samples: Test images with a backdoor's trigger. Set by `poison_data` if the
             scenario has an attack and the task has suitable images.
+        adaptation: Set by `build` if the task has an adapter.
     """
 
     def __init__(
@@ -78,6 +80,7 @@ class TaskBuilder:
         self._pretrained: State | None = None
         self._bases: Bases | None = None
         self.backdoor_samples: Samples | None = None
+        self.adaptation: Adaptation | None = None
         split = scenario.split
         self._split = load_function("split", split) if is_user_code(split) else split
 
@@ -169,7 +172,7 @@ class TaskBuilder:
         elif self._bases is None:
             self.build(0, {})
         assert self._bases is not None
-        adapt(task, self._bases)
+        self.adaptation = adapt(task, self._bases)
 
     def _set_optimizer(self, task: Task) -> None:
         scenario = self._scenario

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import pad
+from torch.utils._pytree import tree_leaves
 
 from p2pnode.learning.adapter.layers import CONVOLUTIONS, encode_basis, input_of
 from p2pnode.protocols.encoding.tensors import layers_of
@@ -129,7 +130,7 @@ def _observing(model: nn.Module) -> Iterator[ExitStack]:
         yield undo
 
 
-def called_layers(model: nn.Module, forward: Forward) -> list[str]:
+def called_layers(model: nn.Module, forward: Callable[[], object]) -> list[str]:
     """Return the names of the layers that a forward pass calls, in the order of their returns."""
     called: dict[str, None] = {}
 
@@ -142,6 +143,36 @@ def called_layers(model: nn.Module, forward: Forward) -> list[str]:
             hooks.enter_context(layer.register_forward_hook(partial(record, name)))
         forward()
     return list(called)
+
+
+def is_used_elsewhere(model: nn.Module, name: str, forward: Callable[[], object]) -> bool:
+    """Return True if the outputs depend on a layer's weight beyond the calls of that layer.
+
+    An export would change those uses too, as in an autoencoder with a transposed weight.
+    """
+    layer: Any = layers_of(model)[name]
+    weight = layer.weight.data
+
+    def outputs() -> list[Tensor]:
+        torch.manual_seed(0)
+        return [each.float() for each in tree_leaves(forward()) if isinstance(each, Tensor)]
+
+    def hide(*_: object) -> None:
+        layer.weight.data = weight.new_zeros(()).expand_as(weight)
+
+    def show(*_: object) -> None:
+        layer.weight.data = weight
+
+    with _observing(model) as undo, torch.no_grad():
+        expected = outputs()
+        undo.callback(show)
+        undo.enter_context(layer.register_forward_pre_hook(show))
+        undo.enter_context(layer.register_forward_hook(hide))
+        hide()
+        return not all(
+            each.shape == other.shape and each.allclose(other, 1e-3, 1e-5, equal_nan=True)
+            for each, other in zip(expected, outputs(), strict=True)
+        )
 
 
 def find_bases(

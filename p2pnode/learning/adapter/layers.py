@@ -23,8 +23,7 @@ CHILD = "adapter"
 CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 CODE_MAX = 127
 SCALE_BYTES = 4
-# Of one element of a basis. A peer's larger value could overflow half precision.
-SCALE_MAX = 1e6
+ELEMENT_MAX = 1e6  # Of a peer's basis.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,7 +114,8 @@ def _decode_basis(data: object, layer: Any) -> Tensor:
     if excess or not 0 < rank <= width:
         raise ValueError("has another size")
     scales = np.frombuffer(data, "<f4", rank)
-    if not (np.abs(scales) <= SCALE_MAX / CODE_MAX).all():  # This also rejects NaN.
+    element_max = min(ELEMENT_MAX, torch.finfo(layer.weight.dtype).max)
+    if not (np.abs(scales) <= element_max / (CODE_MAX + 1)).all():  # This also rejects NaN.
         raise ValueError("is out of range")
     codes = np.frombuffer(data, np.int8, offset=SCALE_BYTES * rank).reshape(rank, width)
     basis = torch.from_numpy(codes * scales[:, None])

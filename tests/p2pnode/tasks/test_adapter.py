@@ -15,7 +15,7 @@ from safetensors.torch import load, load_file
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from p2pnode import BalancedCrossEntropy, ErrorCode, Private, Shard, SubspaceAdapter, Task
+from p2pnode import BalancedCrossEntropy, ErrorCode, Private, Shard, SubspaceAdapter, Task, simulate
 from p2pnode.ipc.messages import ReadWeights, SaveModel, TrainerSettings
 from p2pnode.learning.adapter.merging import merged_state
 from p2pnode.protocols.api.jobs import TakeSteps
@@ -156,6 +156,35 @@ def test_layers_that_cannot_be_adapted_are_named(capsys: pytest.CaptureFixture[s
             choose_bases(task_of(Shard(), "reader", layers=layers), is_private=False)
 
 
+class TiedAutoencoder(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.encoder = nn.Linear(6, 3)
+        self.head = nn.Linear(6, 2)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        logits: Tensor = self.head(self.encoder(inputs) @ self.encoder.weight)
+        return logits
+
+
+def test_a_weight_that_is_also_used_directly_is_not_adapted() -> None:
+    task = replace(task_of(Shard()), model=TiedAutoencoder())
+    assert list(choose_bases(task, is_private=False)) == ["head"]
+
+
+@pytest.mark.parametrize(
+    "keys", [{"mode": "scalars"}, {"fidelity": "fast"}, {"baseline": "fedavg"}]
+)
+def test_a_simulation_returns_the_original_models_weights(keys: dict[str, Any]) -> None:
+    result = simulate(partial(task_of, name="reused"), nodes=2, seconds=3.0, **keys)
+    [[run]] = result.runs.values()
+    task = task_of(Shard(), "reused")
+    task.model.load_state_dict(result.weights())
+    inputs, labels = task.test_data
+    loss = task.loss(task.model(inputs), labels).item()
+    assert loss == pytest.approx(run.series[-1].nodes[0].score.loss, rel=1e-4)
+
+
 @pytest.mark.parametrize("damage", [b"", b"x" * 12, b"\xff" * 11, "text"])
 def test_a_peers_invalid_basis_is_refused(damage: Any) -> None:
     for name in ("", "missing"):
@@ -225,7 +254,9 @@ def test_a_privacy_budget_requires_public_data(tmp_path: Path) -> None:
         session(tmp_path / "refused", **private)
     node = session(tmp_path / "ann", task=f"{__name__}:with_public_data", **private)
     public = make(task_of, Shard(1, 2), 0)
-    assert bases_of(node.data.task) == choose_bases(public, is_private=False)
+    public.loss = BalancedCrossEntropy([0] * 99 + [1])  # It must not count.
+    public.adapter = SubspaceAdapter(public_data=public.train_data)
+    assert bases_of(node.data.task) == choose_bases(public, is_private=True)
     assert node.answer(TakeSteps(0, 1)).steps
 
 
