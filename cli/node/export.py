@@ -133,7 +133,7 @@ def rollback(
         typer.Argument(
             metavar="MODEL",
             help="The number of a dated model (see `p2pnode export --list`), or a safetensors file "
-            "that any member has exported.",
+            "that any member has exported. With a SubspaceAdapter, only dated models work.",
         ),
     ],
     data_dir: DataDir = None,

@@ -20,7 +20,10 @@ from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, NEW_RUN_HINT, load_s
 from p2pnode.storage.metadata import has_adapter
 from p2pnode.storage.runs import Run, create_run, read_rollback, read_runs, save_rollback, save_run
 
-DATED_HINT = "give the number of a dated model, because an export has its adapter merged"
+DATED_HINT = (
+    "give the number of a dated model, or a file from the directory `models` of any member's run; "
+    "an export has its adapter merged"
+)
 
 
 def order_rollback(data_dir: Path, model: Path) -> Run:

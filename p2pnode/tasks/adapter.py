@@ -21,7 +21,7 @@ from torch.utils._pytree import tree_leaves
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.adapter.bases import called_layers, find_bases, is_used_elsewhere
-from p2pnode.learning.adapter.layers import Adaptation, attach, find_obstacles
+from p2pnode.learning.adapter.layers import CONVOLUTIONS, Adaptation, attach, find_obstacles
 from p2pnode.learning.forward import call_model
 from p2pnode.learning.random_state import keeping_random_state
 from p2pnode.notices import notify
@@ -197,8 +197,9 @@ def _find(task: Task, batches: Callable[[], Iterator[Batch]], *, uses_loss: bool
             break
         obstacles |= dict.fromkeys(set(chosen) - bases.keys(), "it has no effect on the loss")
 
-    if adapter.layers is None:  # Earlier layers weren't asked for.
-        selected = selected[selected.index(chosen[0]) :]
+    if adapter.layers is None:  # Nobody has asked for earlier layers, or for other kinds.
+        later = selected[selected.index(chosen[0]) :]
+        selected = [name for name in later if isinstance(layers[name], (nn.Linear, *CONVOLUTIONS))]
     if skipped := {name: obstacles[name] for name in selected if obstacles[name]}:
         notify(f"these layers can't be adapted, and stay as they are: {_describe(skipped)}")
     return bases

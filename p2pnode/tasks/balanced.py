@@ -76,7 +76,7 @@ class BalancedCrossEntropy:
         """Compute the loss of a batch.
 
         Args:
-            outputs: Logits of shape (batch, classes, ...).
+            outputs: Logits of shape (batch, classes, ...), or a `transformers` output with those.
             targets: Class indices of shape (batch, ...).
 
         Returns:
@@ -85,6 +85,7 @@ class BalancedCrossEntropy:
         Raises:
             ValueError: `labels` contained a class for which the model has no output.
         """
+        outputs = getattr(outputs, "logits", outputs)
         if not (torch.is_grad_enabled() or _is_training.get()):
             return cross_entropy(outputs, targets)
         classes = outputs.shape[min(1, outputs.dim() - 1)]

@@ -84,6 +84,7 @@ class LedgerMode(LearningMode):
             entries_per_round=settings.entries_per_round,
             now=now,
         )
+        participants.interval_s = settings.batch_wait_s  # Older logs wait longer than a new one.
         self.replicator = Replicator(
             self.ledger,
             context,
