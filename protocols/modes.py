@@ -78,6 +78,9 @@ MODES = {
         f"{_PACKAGE}.records.statistics_mode:StatisticsMode",
         f"{_PACKAGE}.records.statistics_mode:StatisticsSettings",
     ),
+    "labels": Mode(
+        f"{_PACKAGE}.records.label_mode:LabelMode", f"{_PACKAGE}.records.label_mode:LabelSettings"
+    ),
     "setup": Mode(
         f"{_PACKAGE}.records.setup_mode:SetupMode", f"{_PACKAGE}.records.setup_mode:SetupSettings"
     ),

@@ -49,6 +49,7 @@ SETTING_SECTIONS = {
     "checkpoint_every_s": "Checkpoints",
     "metrics": "Monitoring",
     "check_setup": "Learning",
+    "check_labels": "Learning",
     "share_status": "Monitoring",
     "cycle_s": "Rounds and merges",
     "private": "Privacy",

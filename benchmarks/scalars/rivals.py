@@ -89,7 +89,7 @@ def decomfl(rate: float, seed: int) -> nn.Module:
 METHODS: dict[str, tuple[Callable[[float, int], nn.Module], float]] = {
     "MeZO, whole matrices": (partial(mezo, has_lora=False), 9e-5),
     "MeZO, LoRA": (partial(mezo, has_lora=True), 3e-4),
-    "DeComFL, LoRA": (decomfl, 3e-3),
+    "DeComFL, LoRA": (decomfl, 1e-3),
 }
 
 

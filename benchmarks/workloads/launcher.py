@@ -39,6 +39,7 @@ from benchmarks.workloads.recipe import Batches, Recipe, member_seed
 from benchmarks.workloads.study import ScriptFailed, Study, calm
 from benchmarks.workloads.workload import Links, Workload
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.gradients import GradientCode
 from p2pnode.protocols.replication import congestion
 from p2pnode.protocols.replication.messages import BATCH_OVERHEAD_BYTES
 from p2pnode.protocols.replication.publisher import Publisher
@@ -139,6 +140,10 @@ class Launch:
         async def scenario(lab: Lab) -> None:
             machines = [VirtualMachine(lab) for _ in self._plans]
             _connect([machine.uplink for machine in machines], links, update_factor)
+            if links.gradient_bytes:
+                factor = links.gradient_bytes / gradient_bytes(self._workload.recipe.model())
+                for machine in machines:
+                    machine.uplink.gradient_factor = factor
             figures.update(await self._conduct(machines))
             figures["sent_mb"] = fmean(machine.uplink.sent_bytes for machine in machines) / 1e6
 
@@ -255,6 +260,11 @@ class Launch:
             "worst_file": float(np.min([recipe.score(model, test) for model in models])),
             "loss": float(np.max([recipe.held_out_loss(model, test) for model in models])),
         }
+
+
+def gradient_bytes(model: nn.Module) -> int:
+    """Return the size of a model's gradient with `share_gradients`."""
+    return GradientCode({name: each.shape for name, each in model.named_parameters()}).size
 
 
 def _connect(uplinks: Sequence[Uplink], links: Links, update_factor: float) -> None:

@@ -12,6 +12,7 @@ from benchmarks.workloads.sites import Sites
 from benchmarks.workloads.study import Story, calm
 
 RESNET18_PARAMETERS = 11_200_000
+RESNET18_GRADIENT_BYTES = 161_720  # With `share_gradients`.
 UNEQUAL_MACHINES = (1.0, 2.0, 1.0, 1.5)
 # These frameworks keep their state per process, so that several members can't share one.
 FRAMEWORK_SCRIPTS = ("lightning_module", "hf_trainer")
@@ -25,12 +26,14 @@ class Links:
         mbit: Each site's upload rate in Mbit/s, repeated as needed.
         round_trip_s: Between any two machines.
         parameters: If positive, updates travel as those of a model of this size would.
+        gradient_bytes: If positive, shared gradients travel as if they had this size.
         relay_mbit: If positive, the last site is connected through a relay with this upload rate.
     """
 
     mbit: Sequence[float] = (20.0,)
     round_trip_s: float = 0.04
     parameters: int = 0
+    gradient_bytes: int = 0
     relay_mbit: float = 0.0
 
 

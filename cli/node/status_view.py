@@ -361,7 +361,15 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
         yield "privacy", text
     if rounds := status.strides.dropped_rounds:
         steps = counted(status.strides.dropped_steps, "step")
-        yield "dropped", f"{counted(rounds, 'round')} ({steps}) that moved the weights far too much"
+        cause = "moved the weights far too much"
+        if status.labels.compared:
+            cause += ", or whose labels were outvoted"
+        yield "dropped", f"{counted(rounds, 'round')} ({steps}) that {cause}"
+    if status.labels.sees_labels is False:
+        yield "labels", "not compared, because this node's gradients show no class labels"
+    elif status.labels.compared:
+        result = "they differ" if status.labels.conflicts else "no difference found"
+        yield "labels", f"compared among {status.labels.compared} members; {result}"
     if status.drift is Drift.CORRECTED:
         yield "drift", "members' data differ; being corrected"
     elif status.drift is Drift.AWAITS_FREEZE:

@@ -347,7 +347,14 @@ class Config(LearningSettings):
     check_setup: bool = setting(
         True,
         "Refuse to join a run whose starter has a base learning rate, or a scale of its inputs, "
-        "that differs tenfold from this node's. Turn it off if the difference is intended.",
+        "that differs tenfold from this node's, or that numbers the classes differently. Turn it "
+        "off if the difference is intended.",
+        modes=("sparse",),
+    )
+    check_labels: bool = setting(
+        True,
+        "In a planned run, send all members a summary of how this node's classes look to the "
+        "model, and drop this node's rounds while the others outvote its labels.",
         modes=("sparse",),
     )
     share_status: bool = setting(

@@ -179,6 +179,7 @@ class LoopCallback:
             max_grad_norm=clipping.max_norm if self._shares_gradients else None,
         )
         self.swarm.hooks.attach()
+        self.swarm.hooks.on_loader(loader)
         if self._decides_jointly and self.swarm.hooks.are_all_private():
             notify(PRIVATE_DECISIONS)
         return self.swarm

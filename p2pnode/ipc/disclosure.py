@@ -31,6 +31,6 @@ def disclosed_round(result: Round, *, is_private: bool) -> Round:
     loss = 0.0 if math.isfinite(result.loss) else math.nan
     if isinstance(result, StepsTaken):
         # Verdicts and statistics rest on local data. Strides follow from the noisy steps alone.
-        result = replace(result, verdict=None, statistics=b"")
+        result = replace(result, verdict=None, statistics=b"", class_means=None)
     samples = disclosed_samples(result.samples, is_private=True)
     return replace(result, loss=loss, samples=samples, trouble="")

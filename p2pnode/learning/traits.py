@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
 
 from torch import nn
 from torch.nn.modules.dropout import _DropoutNd
@@ -47,6 +48,7 @@ SYNONYMS = {
 }
 
 log = logging.getLogger(__name__)
+WRAPPERS_MAX = 8
 PLACEHOLDER_NAME = re.compile(r"LABEL_\d+")  # What transformers calls an unnamed class.
 
 
@@ -152,6 +154,16 @@ def _format(value: object) -> str:
         case [*items] if all(texts := [_format(item) for item in items]):
             return texts[0] if len(set(texts)) == 1 else "x".join(texts)
     return ""
+
+
+def names_in_data(data: Any) -> tuple[str, ...]:
+    """Return the class names of a data set or its loader, as in torchvision, or an empty tuple."""
+    for _ in range(WRAPPERS_MAX):  # A `DataLoader` or a `Subset`.
+        if not hasattr(data, "classes"):
+            data = getattr(data, "dataset", None)
+    names: Any = getattr(data, "classes", None)
+    is_renumbered = getattr(data, "target_transform", None) is not None
+    return tuple(names) if are_names(names) and not is_renumbered else ()
 
 
 def names_in_config(model: nn.Module) -> tuple[str, ...]:

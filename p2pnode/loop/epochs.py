@@ -199,6 +199,7 @@ class Epochs:
                 code=ErrorCode.INVALID_VALUE,
                 subject="loader",
             )
+        self._member.on_loader(loader)
         return Epoch(loader, self)
 
     def begin(self) -> None:

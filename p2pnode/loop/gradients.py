@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from p2pnode.config.config import Config
+from p2pnode.config.units import format_size
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.ipc.calls import ShareGradient
 from p2pnode.learning.gradients import GradientCode
@@ -30,7 +31,7 @@ from p2pnode.protocols.api.effects import GradientsGathered
 from p2pnode.protocols.api.gradients import StepKind
 from p2pnode.status.holdup import format_duration
 
-PARAMETERS_MAX = 50_000_000  # The gradients of ten members then fit into one frame of `ipc`.
+GRADIENT_BYTES_MAX = 50_000_000  # Those of ten members then fit into one frame of `ipc`.
 # Weights that change in this many steps in a row, without an optimizer's step, stem from no load.
 UNSEEN_STEPS_MAX = 2
 EMPTY_STEPS_MAX = 20  # In a row. A `GradScaler` skips up to 16 until it has found its scale.
@@ -79,12 +80,14 @@ def make_code(loop: LoopModel, *, is_private: bool) -> GradientCode:
     if is_private:
         raise refuse("does not support a privacy budget", "let only members without one take part")
     shapes = {name: value.shape for name, value in loop.parameters.live().items()}
-    if (parameters := sum(shape.numel() for shape in shapes.values())) > PARAMETERS_MAX:
+    code = GradientCode(shapes)
+    if code.size > GRADIENT_BYTES_MAX:
         raise refuse(
-            f"supports {PARAMETERS_MAX:,} trained parameters, but the model has {parameters:,}",
+            f"supports compressed gradients of {format_size(GRADIENT_BYTES_MAX)}, but this model's "
+            f"take {format_size(code.size)}",
             "train an adapter such as LoRA, or freeze some layers",
         )
-    return GradientCode(shapes)
+    return code
 
 
 def check_members(members: int, settings: Config) -> None:
@@ -207,6 +210,8 @@ class GradientHook(StepHook):
         if result.kind is StepKind.SHARED:
             self._was_level = True
             self._empty_steps = 0 if result.has_own else self._empty_steps + 1
+        else:
+            self._code.forget_errors()
         if self._empty_steps >= min(EMPTY_STEPS_MAX, self._planned.plan):
             self._planned.warn_once(HAS_NO_GRADIENT)
         if result.kind is StepKind.MISSED and self._was_level:

@@ -24,6 +24,7 @@ class CallbackHooks:
         self.are_all_private = member.are_all_private
         self.log_metrics = member.log_metrics
         self.call_while_waiting = member.waiting.call_on_poll
+        self.on_loader = member.on_loader
         self.attach = swap.leave_to_callback
         self.hold_shared = swap.hold
         self.release_shared = swap.release

@@ -232,6 +232,11 @@ class Member:
         if self.is_closed:
             raise NotRunning("the swarm is closed", "make this call before close()", "join() again")
 
+    def on_loader(self, loader: object) -> None:
+        """Pass the training data on to the check of the setup, which compares their class names."""
+        if self.setup is not None:
+            self.setup.on_loader(loader)
+
     def check_node(self) -> None:
         """Further training would be lost, and the script would take its own model for shared."""
         if self.has_lost_node:

@@ -21,6 +21,7 @@ from p2pnode.learning.checks import check_optimizer, describe_outsiders, optimiz
 from p2pnode.learning.hooks.optimizer_hook import read_rate
 from p2pnode.learning.hooks.step_hook import StepHook, trains_any
 from p2pnode.learning.setup import InputMeter, base_rate, shared_ids
+from p2pnode.learning.traits import names_in_data
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.waiting import Waiting
@@ -46,6 +47,7 @@ class SetupWatch(StepHook):
         self._optimizer_id: int | None = None  # Of the first that has trained the model.
         self._optimizer_name = ""
         self._rate = 0.0
+        self._classes: tuple[str, ...] = ()
         self._optimizer_steps = 0
         self._optimizers: WeakSet[Optimizer] = WeakSet()  # All that have stepped.
         self._has_warned = False
@@ -63,6 +65,12 @@ class SetupWatch(StepHook):
         is_late = self._loop.steps > RESUMED_STEPS_MAX
         if is_late and not self._waiting.with_node(was_refused, bool):
             self._report(may_wait=False)
+
+    def on_loader(self, loader: object) -> None:
+        """Read the class names of the first training data that have any."""
+        if not self._is_private:
+            with suppress(Exception):  # A property of the user's may fail.
+                self._classes = self._classes or names_in_data(loader)
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Read the base rate. If a script sets the rate at each step, take the constructor's."""
@@ -132,8 +140,12 @@ class SetupWatch(StepHook):
     def _report(self, *, may_wait: bool) -> None:
         self.close()
         if (node := self._waiting.node) is not None:
-            scale = self._inputs.scale
-            setup = Setup(optimizer=self._optimizer_name, rate=self._rate, input_scale=scale)
+            setup = Setup(
+                optimizer=self._optimizer_name,
+                rate=self._rate,
+                input_scale=self._inputs.scale,
+                classes=self._classes,
+            )
             self._answer = node.submit(CheckSetup(setup, may_wait=may_wait))
 
     def _poll(self, *, waits: bool) -> bool:

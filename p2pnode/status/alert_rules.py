@@ -41,6 +41,7 @@ NO_PEERS_GRACE_S = 60.0
 JOINING_GRACE_S = 15.0
 # A conflict normally ends with one download of a checkpoint. Not tuned.
 CONFLICT_GRACE_S = 120.0
+LABELS_SHOWN = 3
 PLAN_RATIO_MAX = 3  # With 1:4, equal steps gained five points. Not tuned.
 
 _STORAGE_NAMES = {
@@ -82,6 +83,7 @@ def derive_alerts(status: NodeStatus) -> tuple[Alert, ...]:
     rules = (
         _model_alerts,
         _mistake_alerts,
+        _label_alerts,
         _member_alerts,
         _plan_alerts,
         _drift_alerts,
@@ -224,7 +226,7 @@ def _model_alerts(status: NodeStatus) -> Iterator[Alert]:
 
 
 def _mistake_alerts(status: NodeStatus) -> Iterator[Alert]:
-    if status.strides.consecutive_drops >= PERSISTENT_DROPS:
+    if status.strides.consecutive_drops >= PERSISTENT_DROPS and not status.labels.drops_rounds:
         yield _alert(
             AlertCode.ROUNDS_DROPPED,
             Severity.WARNING,
@@ -242,6 +244,32 @@ def _mistake_alerts(status: NodeStatus) -> Iterator[Alert]:
             f"if the run's value is the wrong one, correct it, and have all {NEW_RUN_HINT}",
             subject=member.id,
         )
+
+
+def _label_alerts(status: NodeStatus) -> Iterator[Alert]:
+    """Yield one alert for each outvoted member, or else one for the conflict that is nearest."""
+    conflicts = status.labels.conflicts
+    outvoted = {each.member: each for each in reversed(conflicts) if each.is_outvoted}
+    own = [each for each in conflicts if status.peer_id in (each.member, each.other)]
+    for conflict in list(outvoted.values()) or (own or conflicts)[:1]:
+        member = _name_of(conflict.member, status)
+        other = _name_of(conflict.other, status)
+        figures = ", ".join(
+            f"{member}'s {label} looks like {other}'s {other_label}"
+            for label, other_label in conflict.labels[:LABELS_SHOWN]
+        )
+        hints = [f"correct how {member} numbers its classes, and start it again"]
+        if not conflict.is_outvoted:
+            line = f"{member} and {other} seem to number classes differently; either may be right"
+            hints = ["compare a few samples of these classes, and correct the labels at one site"]
+        elif conflict.member == status.peer_id and status.labels.drops_rounds:
+            line = "most members have other labels, so this node's data don't count for now"
+            hints.append(f"if its labels are right, run {command('accept', Path(status.data_dir))}")
+        else:
+            line = f"{member} has other labels than most members, so the model may lose its classes"
+        subject = conflict.member if conflict.is_outvoted else None
+        message = f"{line}: {figures}"
+        yield _alert(AlertCode.LABELS_DIFFER, Severity.WARNING, message, *hints, subject=subject)
 
 
 def _name_of(peer_id: str, status: NodeStatus) -> str:
@@ -291,6 +319,7 @@ def _plan_alerts(status: NodeStatus) -> Iterator[Alert]:
         hints = [f"next time, plan {longest:,} steps here instead of {own:,}, by repeating data"]
     if status.is_custom_loop:
         hints.append("then pass the true number of samples as samples= at all sites")
+        hints.append("then, if you trust all members with your data, pass share_gradients=True")
     yield _alert(
         AlertCode.UNEQUAL_PLANS,
         Severity.INFO,

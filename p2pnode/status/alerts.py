@@ -45,6 +45,7 @@ class AlertCode(StrEnum):
     RUN_WAITING = "run-waiting"
     MEMBER_OFFLINE = "member-offline"
     MEMBER_ABSENT = "member-absent"
+    LABELS_DIFFER = "labels-differ"
     UNEQUAL_PLANS = "unequal-plans"
     DRIFT_UNCORRECTED = "drift-uncorrected"
     MODEL_DIFFERS = "model-differs"

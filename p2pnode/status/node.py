@@ -16,6 +16,7 @@ from p2pnode.protocols.api.gradients import GradientStatus
 from p2pnode.protocols.api.jobs import Drift, NoisySteps, Strides
 from p2pnode.protocols.api.setup import RefusedMember
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus, Participation
+from p2pnode.protocols.records.label_mode import LabelStatus
 from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.scores import NO_SCORES, Scores
@@ -353,6 +354,7 @@ class NodeStatus(NodeReport):
     trainer: TrainerStatus = TrainerStatus()  # The training process.
     strides: Strides = Strides()  # This node's stride, and the rounds that it has dropped.
     gradients: GradientStatus | None = None  # None without `share_gradients`.
+    labels: LabelStatus = LabelStatus()  # The comparison of the members' class means.
     data_problem: str | None = None  # Which samples are skipped, and why.
     privacy: PrivacyStatus | None = None  # None without a privacy budget.
 

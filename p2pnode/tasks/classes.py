@@ -7,10 +7,9 @@ transformers).
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.learning.traits import are_names, names_in_config
+from p2pnode.learning.traits import are_names, names_in_config, names_in_data
 from p2pnode.tasks.task import Task
 
 
@@ -22,11 +21,7 @@ def class_names(task: Task) -> tuple[str, ...]:
     """
     if task.classes is not None:
         return _declared_names(task.classes)
-    data: Any = task.train_data
-    while not hasattr(data, "classes") and hasattr(data, "dataset"):  # Unwrap a `Subset`.
-        data = data.dataset
-    names: Any = getattr(data, "classes", None)
-    return tuple(names) if are_names(names) else names_in_config(task.model)
+    return names_in_data(task.train_data) or names_in_config(task.model)
 
 
 def _declared_names(classes: object) -> tuple[str, ...]:

@@ -1,8 +1,9 @@
 """The gradients that members exchange with `share_gradients`; see `rounds.planned.gradients`.
 
 A gradient consists of *blocks* of `BLOCK_SIZE` values. Its bytes are the scale of each block as a
-little-endian float32, and then all values as int8. Each tensor begins a new block. A tensor without
-a gradient has zeros, and the scale `NO_GRADIENT`.
+little-endian float32, and then all values as int8. Each tensor begins a new block, and a large
+matrix is replaced by its factors; see `p2pnode.learning.gradients`. A tensor without a gradient
+has zeros, and the scale `NO_GRADIENT`.
 """
 
 from __future__ import annotations

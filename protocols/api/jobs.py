@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, auto
 from typing import Generic, TypeVar
 
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
@@ -209,6 +209,25 @@ class PooledStatistics:
     is_frozen: bool = False
 
 
+LABEL_WINDOWS = 10  # Per plan.
+
+
+class LabelCheck(Enum):
+    """A member's part in the comparison of class means; see `records.label_mode`."""
+
+    OFF = auto()
+    ON = auto()
+    OUTVOTED = auto()  # It drops its rounds.
+
+
+@dataclass(frozen=True, slots=True)
+class ClassMeans:
+    """The summary of a member's classes in one window, or nothing if it has seen no labels."""
+
+    window: int
+    summary: bytes = field(repr=False)
+
+
 @dataclass(frozen=True, slots=True)
 class StepsTaken:
     """What a trainer has done under some `Terms`. Its new entries are already in the sum.
@@ -231,6 +250,7 @@ class StepsTaken:
             if training measures none.
         may_freeze: False if drift would not be corrected after the freeze, as in a GAN.
         is_last: True if training has ended, and nothing is left to publish.
+        class_means: At the end of a window.
     """
 
     first: int
@@ -250,6 +270,7 @@ class StepsTaken:
     statistics: bytes = field(default=b"", repr=False)
     may_freeze: bool = True
     is_last: bool = False
+    class_means: ClassMeans | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,6 +308,7 @@ class Terms:
     interval_s: float = 0.0
     is_on_hold: bool = False
     accepted_changes: int = 0
+    label_check: LabelCheck = LabelCheck.OFF
 
 
 @dataclass(frozen=True, slots=True)

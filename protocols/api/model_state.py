@@ -9,7 +9,7 @@ from enum import Enum, auto
 from hashlib import sha256
 from typing import Protocol
 
-from p2pnode.protocols.api.jobs import PooledStatistics, PrivacySpent
+from p2pnode.protocols.api.jobs import LabelCheck, PooledStatistics, PrivacySpent
 from p2pnode.protocols.api.phases import EndReason, Phase
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.protocols.wire.merkle import Digest
@@ -128,6 +128,7 @@ class ModelState:
         copy_s: The time in which this node can send one copy of an update, or 0 if unknown.
         routes: The forwarder of its updates for each peer that has one; see `planned.routes`.
         setup_check: See `protocols.records.setup_mode`, which keeps this up to date.
+        label_check: See `protocols.records.label_mode`, which keeps this up to date.
         satisfied: The peers that have stated that they need no training; see `protocols.waking`.
     """
 
@@ -149,6 +150,7 @@ class ModelState:
     copy_s: float = 0.0
     routes: Mapping[PeerId, PeerId] = field(default_factory=dict)
     setup_check: SetupCheck = SetupCheck.PASSED
+    label_check: LabelCheck = LabelCheck.OFF
     satisfied: frozenset[PeerId] = frozenset()
 
     @property

@@ -1,7 +1,7 @@
 """A member's *setup*: the facts about its training that are compared before its first update.
 
-A learning rate or an input scale that is far from the others' is almost always a mistake, and would
-ruin the shared model within a few rounds.
+A learning rate or an input scale that is far from the others' is almost always a mistake, and so is
+a class with another number. Each would ruin the shared model within a few rounds.
 """
 
 from __future__ import annotations
@@ -21,11 +21,13 @@ class Setup:
         optimizer: The name of the optimizer's class.
         rate: Its base learning rate.
         input_scale: The root mean square of at least `INPUTS_MIN` inputs of the first layer.
+        classes: The names of its classes, by label.
     """
 
     optimizer: str = ""
     rate: float = 0.0
     input_scale: float = 0.0
+    classes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,11 +23,12 @@ from p2pnode.protocols.api.model_state import SetupCheck
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.setup import RefusedMember, Setup, differ_greatly
 from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.encoding.classes import class_hashes, moved_class
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.records.store import NAME_BYTES_MAX, VERSION_MAX, RecordStore, RecordType
 from p2pnode.protocols.wire.fields import Cap, RecordDecoder, exactly, malformed
 from p2pnode.protocols.wire.identity import PeerId, display_name, peer_text
-from p2pnode.protocols.wire.messages import RecordKind, truncate_text
+from p2pnode.protocols.wire.messages import CLASSES_BYTES_MAX, RecordKind, truncate_text
 from p2pnode.protocols.wire.quoting import quote
 
 # The wait for the run's setup. A planned run's starter keeps pace, but its first step may be slow.
@@ -48,14 +49,18 @@ class Statement(IntEnum):
     RATE_REFUSED = 2
     SCALE_REFUSED = 3
     PASSED = 4  # It is published only to replace an earlier record.
+    CLASSES_REFUSED = 5
 
 
-_REFUSALS = (Statement.RATE_REFUSED, Statement.SCALE_REFUSED)
+_REFUSALS = (Statement.RATE_REFUSED, Statement.SCALE_REFUSED, Statement.CLASSES_REFUSED)
 
 
 @dataclass(frozen=True, slots=True)
 class SetupRecord:
-    """A member's `Setup`. `figures` are its rate and its rounded scale, as 64-bit floats."""
+    """A member's `Setup`. `figures` are its rate and its rounded scale, as 64-bit floats.
+
+    Of its classes, it has only the `class_hashes`.
+    """
 
     author: PeerId
     number: Annotated[int, Cap(VERSION_MAX)]
@@ -63,6 +68,7 @@ class SetupRecord:
     statement: Statement
     optimizer: Annotated[str, Cap(NAME_BYTES_MAX)]
     figures: Annotated[bytes, exactly(_FIGURES.size)]
+    classes: Annotated[bytes, Cap(CLASSES_BYTES_MAX)] = b""
 
     @property
     def slot(self) -> bytes:
@@ -182,7 +188,7 @@ class SetupMode(RecordStore[SetupRecord]):
             return
         run = self._run_record()
         if run is not None:
-            statement = _compare(setup, run.setup) if self._compares else Statement.PASSED
+            statement = _compare(setup, run) if self._compares else Statement.PASSED
         elif self._speaks_for_run:
             statement = Statement.SETS_RUN
         elif not self._compares or setup == Setup():
@@ -230,6 +236,7 @@ class SetupMode(RecordStore[SetupRecord]):
             statement=statement,
             optimizer=truncate_text(setup.optimizer, NAME_BYTES_MAX),
             figures=_FIGURES.pack(setup.rate, _round_to_power_of_two(setup.input_scale)),
+            classes=class_hashes(setup.classes) if statement is Statement.SETS_RUN else b"",
         )
         self.publish(record, now)
 
@@ -251,7 +258,10 @@ class SetupMode(RecordStore[SetupRecord]):
         return SetupStatus(tuple(refused), was_refused)
 
 
-def _compare(own: Setup, run: Setup) -> Statement:
+def _compare(own: Setup, record: SetupRecord) -> Statement:
+    run = record.setup
+    if moved_class(own.classes, record.classes):
+        return Statement.CLASSES_REFUSED
     if own.optimizer == run.optimizer and differ_greatly(own.rate, run.rate):
         return Statement.RATE_REFUSED
     if differ_greatly(own.input_scale, run.input_scale):
@@ -261,6 +271,11 @@ def _compare(own: Setup, run: Setup) -> Statement:
 
 def _describe_difference(refusal: Statement, own: Setup, run: SetupRecord) -> str:
     but = f"but {quote(display_name(run.name, run.author))} has set the run's to"
+    if refusal is Statement.CLASSES_REFUSED:
+        if moved := moved_class(own.classes, run.classes):
+            name, label, run_label = moved
+            return f"class {quote(name)!r} has the label {label}, {but} {run_label}"
+        return "classes have other labels than the run's"
     if refusal is Statement.RATE_REFUSED:
         return f"base learning rate is {own.rate:.3g}, {but} {run.setup.rate:.3g}"
     return (

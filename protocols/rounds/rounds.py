@@ -140,6 +140,7 @@ class Rounds:
             compute_s=self._compute_s(now),
             interval_s=self.delivery.stated_interval_s if self.delivery else 0.0,
             accepted_changes=self._accepted_changes,
+            label_check=self._model.label_check,
         )
 
     def _follow_peers(self, now: float) -> None:

@@ -495,7 +495,8 @@ class RecordKind(IntEnum):
     STATISTICS = 5  # A part of the statistics that a member has published.
     PROGRESS = 6  # How far a member is in its run.
     RUNNING_STATISTICS = 7  # A part of the means and variances of a member's normalization layers.
-    SETUP = 8  # A member's optimizer, learning rate and input scale.
+    SETUP = 8  # A member's optimizer, learning rate, input scale and class names.
+    LABELS = 9  # How a member's classes look to the model.
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ from p2pnode.protocols.api.phases import EndReason, Phase
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.core.status import CoreStatus
+from p2pnode.protocols.records.label_mode import LabelSettings
 from p2pnode.protocols.records.presence import PresenceSettings
 from p2pnode.protocols.records.running_statistics import RunningStatisticsSettings
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
@@ -165,6 +166,8 @@ class SimulatedSwarm:
             modes.append(PresenceSettings(f"node {index}"))
         if has_records := self._scenario.is_planned and self._scenario.with_ledger:
             modes.append(self._progress_settings(index))
+        if has_records and self._scenario.mode == "sparse":
+            modes.append(LabelSettings())
         if node.ledger_jobs is not None and (channels := node.ledger_jobs.model.learner.channels):
             modes.append(RunningStatisticsSettings(channels))
         elif self._channels:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pnode.protocols.api.phases import EndReason
+from p2pnode.protocols.encoding.classes import class_hashes
 from p2pnode.protocols.modest.messages import (
     ATTEMPTS_MAX,
     BRANCHES_MAX,
@@ -25,6 +26,7 @@ from p2pnode.protocols.modest.messages import (
     sign_round,
 )
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
+from p2pnode.protocols.records.label_mode import LabelRecord
 from p2pnode.protocols.records.presence import Presence, Suspicion
 from p2pnode.protocols.records.running_statistics import MeasuredPart
 from p2pnode.protocols.records.setup_mode import SetupRecord, Statement
@@ -225,7 +227,9 @@ def _other_records() -> dict[str, Message]:
         statement=Statement.RATE_REFUSED,
         optimizer="AdamW",
         figures=struct.pack(">dd", 0.001, 0.5),
+        classes=class_hashes(["cat", "dog"]),
     )
+    labels = LabelRecord(KEY.peer, number=4, window=3, summary=b"\x07\x00\x30\x7f" + bytes(31))
     return {
         name: Records(kind, (sign_record(KEY, kind, SCOPE, record),), record_key(record))
         for name, kind, record in (
@@ -233,6 +237,7 @@ def _other_records() -> dict[str, Message]:
             ("progress", RecordKind.PROGRESS, progress),
             ("running_statistics", RecordKind.RUNNING_STATISTICS, measured),
             ("setup", RecordKind.SETUP, setup),
+            ("labels", RecordKind.LABELS, labels),
         )
     }
 

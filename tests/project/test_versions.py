@@ -13,13 +13,19 @@ from tests import golden
 
 # Add a line for each new version. Replace one only if no node sends or accepts anything else than
 # before, as after a further example in `tests.golden`.
-FINGERPRINTS = {2: "96b51355a8d177cc", 3: "7a98ae225c8b6ecc", 4: "ed6d1d92e02c9de7"}
+FINGERPRINTS = {
+    2: "96b51355a8d177cc",
+    3: "7a98ae225c8b6ecc",
+    4: "ed6d1d92e02c9de7",
+    5: "33a097f2aab4e900",
+}
 
 # Other tests compare these files with the code.
 EXAMPLES = ("frames.txt", "payloads.txt", "downloads.txt", "ledgers.txt", "directions.txt")
 RECORDS = (
     golden.Admission,
     golden.Ban,
+    golden.LabelRecord,
     golden.MeasuredPart,
     golden.Presence,
     golden.ProgressRecord,

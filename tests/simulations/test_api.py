@@ -154,6 +154,18 @@ def test_unequal_plans_need_no_pacing(mode: str) -> None:
     assert [node.steps for node in run.series[-1].nodes] == [15, 70, 45]
 
 
+def with_swapped_labels(shard: p2pnode.Shard) -> p2pnode.Task:
+    task = digits(shard)
+    inputs, labels = task.train_data
+    return replace(task, train_data=(inputs, labels if shard.index else 9 - labels))
+
+
+def test_a_daemon_with_other_labels_is_outvoted() -> None:
+    result = p2pnode.simulate(with_swapped_labels, nodes=3, alpha=0.0, steps=300)
+    [[run]] = result.runs.values()
+    assert run.series[-1].accuracy_min > 0.93
+
+
 def test_whole_models_have_the_daemons_encoding() -> None:
     for mode in ("models", "modest"):
         default, int8 = p2pnode.simulate(

@@ -15,6 +15,7 @@ from p2pnode.network.admission import AdmissionCheck
 from p2pnode.network.transport import FetchResult, TransportEvent, WeightsRequest
 from p2pnode.protocols.api.events import PeerUp
 from p2pnode.protocols.replication.messages import SignedBatches
+from p2pnode.protocols.rounds.planned.gradients import GradientPart
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.link_failures import LinkFailure
@@ -84,6 +85,7 @@ class Uplink:
     Attributes:
         latency_s: Of each frame that it sends.
         update_factor: Frames with entries take this many times as long, as for a larger model.
+        gradient_factor: The same for frames with shared gradients.
         relay: All frames from and to this machine also pass through that uplink.
     """
 
@@ -91,6 +93,7 @@ class Uplink:
     bytes_per_s: float = BYTES_PER_S
     latency_s: float = LATENCY_S
     update_factor: float = 1.0
+    gradient_factor: float = 1.0
     relay: Uplink | None = None
     is_down: bool = False
     sent_bytes: float = 0.0
@@ -167,7 +170,12 @@ class DelayedTransport(MemoryTransport):
             self._close_link(end, LinkFailure.CONNECTION_LOST, LinkFailure.CONNECTION_LOST)
 
     def send(self, peer: PeerId, frame: bytes, *, bulk: bool = False) -> bool:
-        factor = self._uplink.update_factor if frame[1] == SignedBatches.TYPE else 1
+        uplink = self._uplink
+        factors = {
+            SignedBatches.TYPE: uplink.update_factor,
+            GradientPart.TYPE: uplink.gradient_factor,
+        }
+        factor = factors.get(frame[1], 1)
         self._queue(peer, factor * len(frame), partial(super().send, peer, frame, bulk=bulk))
         return peer in self._links
 

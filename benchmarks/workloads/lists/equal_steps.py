@@ -18,7 +18,12 @@ from benchmarks.workloads.member import Start
 from benchmarks.workloads.recipe import Batches, Recipe
 from benchmarks.workloads.sites import Split
 from benchmarks.workloads.study import restart
-from benchmarks.workloads.workload import Links, Workload
+from benchmarks.workloads.workload import (
+    RESNET18_GRADIENT_BYTES,
+    RESNET18_PARAMETERS,
+    Links,
+    Workload,
+)
 from p2pnode.tasks.images import lenet
 
 SEEDS = (31, 32, 33)
@@ -136,6 +141,19 @@ def _timed(links: Links) -> Workload:
     )
 
 
+def _on_home_links(step_s: float) -> Workload:
+    return replace(
+        SHORT["three-epochs"],
+        title=f"`three-epochs` with the bytes of a ResNet-18, 20 Mbit/s, and steps of {step_s} s",
+        batches=Batches.REPEATED,
+        shares_gradients=True,
+        step_s=step_s,
+        slowness=[1.0],
+        links=Links(parameters=RESNET18_PARAMETERS, gradient_bytes=RESNET18_GRADIENT_BYTES),
+        seeds=[],
+    )
+
+
 WORKLOADS = {
     **{
         f"{name}-{form}": _in_form(name, workload, form)
@@ -145,5 +163,6 @@ WORKLOADS = {
     "niid-1-class": _niid_bench(classes=1),
     "niid-2-classes": _niid_bench(classes=2),
     "time-20-mbit": _timed(Links()),  # With `--real`, it runs on loopback.
+    "time-resnet18": _on_home_links(0.3),
     "time-100-mbit": _timed(Links(mbit=[100])),
 }

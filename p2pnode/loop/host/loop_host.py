@@ -12,6 +12,7 @@ from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.stash import stash
 from p2pnode.learning.hooks.optimizer_hook import Correction
 from p2pnode.learning.host import Host
+from p2pnode.learning.label_meter import LabelMeter
 from p2pnode.learning.privacy.loop_budget import LoopBudget
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.validation import Evaluate, LoopValidation
@@ -45,6 +46,7 @@ class LoopHost(Host):
         self.names = loop.names
         self.optimizers = loop.optimizers
         self.statistics = loop.statistics
+        self.labels = LabelMeter() if budget.is_private else loop.labels
         self.validation = None if budget.is_private else LoopValidation(loop, evaluate)
         self.adds_at_once = loop.ranks is None
         self.unshared = loop.unshared.copy()

@@ -18,6 +18,7 @@ from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.model_files import ModelLayout
 from p2pnode.learning.forward import call_model, evaluating, holding
 from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
+from p2pnode.learning.label_meter import LabelMeter
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.batch_statistics import using_batch_statistics
@@ -77,6 +78,7 @@ class LoopModel:
         self.unshared = UnsharedTensors(model, names, ranks)
         self.statistics = RunningStatistics(model, buffer_names)
         self.optimizers = OptimizerHook(model, names)
+        self.labels = LabelMeter(model, names)
         self.losses = RecentLosses()
         self.steps = 0
         self.thread = threading.current_thread()
@@ -151,6 +153,7 @@ class LoopModel:
         """
         parameters = self.parameters
         self._capture.close()
+        self.labels.close()
         if self._hooks is not None:
             self._hooks.close()
         self._follow_model()

@@ -29,6 +29,7 @@ from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.core.status import CoreStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.gossip.rounds import Phase
+from p2pnode.protocols.records.label_mode import LabelStatus
 from p2pnode.protocols.records.presence import MemberReport
 from p2pnode.protocols.records.setup_mode import SetupStatus
 from p2pnode.protocols.rounds.planned.status import ProgressStatus
@@ -201,6 +202,7 @@ def _with_ledger(status: NodeStatus, parts: Components, core: CoreStatus, now: f
         stepped_s=round(now - parts.jobs.ledger_jobs.stepped_at, 3),
         drift=parts.jobs.ledger_jobs.last_round.drift,
         strides=parts.jobs.ledger_jobs.strides,
+        labels=core.of(LabelStatus) or LabelStatus(),
         refused_members=(core.of(SetupStatus) or SetupStatus()).refused,
         progress=tuple(each for each in contributions(members_of(core)) if each.plan),
         holdup=find_holdup(progress, parts.config.data_dir, now),

@@ -26,6 +26,7 @@ from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.encoding.outline import ENTRIES, STATISTICS
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.modes import UserMode
+from p2pnode.protocols.records.label_mode import LabelSettings
 from p2pnode.protocols.records.presence import PresenceSettings
 from p2pnode.protocols.records.running_statistics import RunningStatisticsSettings
 from p2pnode.protocols.records.setup_mode import SetupSettings
@@ -136,7 +137,11 @@ def plan_learning(
             trains=not config.evaluate_only,
             check_setup=config.check_setup,
         )
-        modes.append(setup)
+        labels = LabelSettings(
+            summarizes=config.check_labels and not ready.is_private,
+            may_drop=not entry.request.gradient_bytes,
+        )
+        modes += [setup, labels]
     if config.share_status:
         modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
     if ready.channels:

@@ -354,6 +354,7 @@ class TaskSession(Session):
                 optimizer=type(optimizer).__name__,
                 rate=base_rate(optimizer, shared),
                 input_scale=self.host.signals.input_scale(shared),
+                classes=self.host.signals.class_names(),
             )
         return self._setup
 

@@ -16,6 +16,7 @@ from p2pnode.learning.files.stash import stash
 from p2pnode.learning.forward import remember
 from p2pnode.learning.hooks.optimizer_hook import OptimizerHook
 from p2pnode.learning.host import Host
+from p2pnode.learning.label_meter import LabelMeter
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State, parameters_of, state_of
 from p2pnode.tasks.evaluation import model_device, trained_parameters
@@ -58,6 +59,7 @@ class TaskHost(Host):
         self.names = frozenset(self._parameters)
         self.validation = signals.make_validation(self.holding)
         self.optimizers = OptimizerHook(local.model, self.names)
+        self.labels = LabelMeter(None if signals.is_private else local.model, self.names)
         self.statistics = RunningStatistics(local.model, buffer_names)
         self._samples = 0
         self.local = local

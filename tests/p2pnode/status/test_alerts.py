@@ -74,6 +74,10 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     ),
     AlertCode.ROUNDS_DROPPED: ({"strides": {"consecutive_drops": 12}}, "12"),
     AlertCode.MEMBER_REFUSED: ({"refused_members": [REFUSED]}, REFUSED["difference"]),
+    AlertCode.LABELS_DIFFER: (
+        {"labels": {"conflicts": [{"member": "dan", "other": "ann", "labels": [[3, 7], [7, 3]]}]}},
+        "dan's 3 looks like ann's 7",
+    ),
     AlertCode.UNEQUAL_PLANS: (
         {
             "peer_id": "a",

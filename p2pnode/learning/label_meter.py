@@ -1,0 +1,141 @@
+"""Sum the inputs of a classifier's last layer by label, for `protocols.records.label_mode`.
+
+A script's labels are unknown, but its gradient shows them: the label is the only output whose
+gradient is negative. So this needs no further forward pass. It only reads, and whatever goes wrong
+just leaves a window without a summary.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from functools import cache, partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
+
+from p2pnode.protocols.api.jobs import LABEL_WINDOWS, ClassMeans
+from p2pnode.protocols.encoding.tensors import parameters_of
+from p2pnode.protocols.records.class_means import CLASSES_MAX, DIMENSIONS, Floats, encode_summary
+
+PENDING_SAMPLES = 1024  # Batches are summed together, because each operation has an overhead.
+WINDOW_SAMPLES_MAX = 8192  # More would cost time, and hardly reduce the error.
+# A regression has negative gradients too. A classifier's sum to zero, as with a softmax, or are
+# nearly always single, as with one sigmoid for each class.
+CLASSIFIED_MIN = 0.95
+ZERO_SUM_MAX = 0.02  # Relative to the sum of magnitudes.
+
+
+class LabelMeter:
+    """Measures one model while it is trained.
+
+    Args:
+        model: The model. Nothing is measured if it is None.
+        shared: The names of its shared parameters. A local last layer may have labels of its own.
+    """
+
+    def __init__(self, model: nn.Module | None = None, shared: Collection[str] = ()) -> None:
+        self._head = None if model is None else _find_head(model, shared)
+        self._handle: RemovableHandle | None = None
+        self._window: int | None = None  # None until the first call of `take`.
+        self._reset()
+
+    def __reduce__(self) -> tuple[type[LabelMeter], tuple[()]]:
+        """A hook is copied and pickled along with its model, but its measurements must not be."""
+        return LabelMeter, ()
+
+    def take(self, steps: int, plan: int) -> ClassMeans | None:
+        """Begin to measure, and return the summary of a window if one has just ended."""
+        window = LABEL_WINDOWS * steps // plan
+        if self._window is None:
+            self._window = window
+            if self._head is not None:
+                self._handle = self._head.register_forward_hook(self)
+        if window <= self._window or window >= LABEL_WINDOWS:
+            return None
+        self._window = window
+        self._flush()
+        is_classifier = max(self._single, self._zero_sum) >= CLASSIFIED_MIN * max(1, self._samples)
+        totals = self._totals
+        self._reset()
+        return ClassMeans(window, encode_summary(*totals) if totals and is_classifier else b"")
+
+    def close(self) -> None:
+        """Remove the hook, and measure no more."""
+        self._head = None
+        if self._handle is not None:
+            self._handle.remove()
+        self._reset()
+
+    def _reset(self) -> None:
+        self._pending: list[tuple[Tensor, Tensor]] = []
+        self._pending_samples = 0
+        self._totals: list[Floats] = []
+        self._samples = 0
+        self._single = 0
+        self._zero_sum = 0
+
+    def __call__(self, head: nn.Module, args: tuple[Any, ...], outputs: Any) -> None:
+        if torch.compiler.is_compiling() or head is not self._head or not head.training:
+            return
+        if self._samples < WINDOW_SAMPLES_MAX:
+            with suppress(Exception):
+                if outputs.requires_grad and outputs.dim() == 2:
+                    outputs.register_hook(partial(self._on_gradient, args[0].detach()))
+
+    def _on_gradient(self, features: Tensor, gradient: Tensor | None) -> None:
+        if gradient is None:
+            return
+        with suppress(Exception):
+            self._pending.append((features.clone(), gradient.detach().clone()))
+            self._pending_samples += len(features)
+            if self._pending_samples >= PENDING_SAMPLES:
+                self._flush()
+
+    def _flush(self) -> None:
+        pending = self._pending
+        self._pending = []
+        self._pending_samples = 0
+        with suppress(Exception), torch.no_grad():
+            features, gradients = (torch.cat(parts).float() for parts in zip(*pending, strict=True))
+            with torch.autocast(features.device.type, enabled=False):
+                if features.shape[1] > DIMENSIONS:
+                    features = features @ _projection(features.shape[1], features.device)
+            self._add(features.cpu().numpy(), gradients.cpu().numpy())
+
+    def _add(self, features: Any, gradients: Any) -> None:
+        """Samples that are ignored, or that have overflowed a loss scale, don't count."""
+        is_usable = np.isfinite(gradients).all(1) & np.isfinite(features).all(1) & gradients.any(1)
+        features = features[is_usable].astype(np.float64)
+        gradients = gradients[is_usable].astype(np.float64)
+        is_negative = gradients < 0
+        is_single = is_negative.sum(1) == 1
+        labels = (is_negative & is_single[:, None]).T.astype(np.float64)
+        totals = [labels.sum(1), labels @ features, labels @ (features**2).sum(1)]
+        self._totals = list(map(np.add, self._totals, totals)) if self._totals else totals
+        self._samples += len(gradients)
+        self._single += int(is_single.sum())
+        # A confident softmax rounds the label's gradient to zero.
+        has_zero_sum = np.abs(gradients.sum(1)) <= ZERO_SUM_MAX * np.abs(gradients).sum(1)
+        is_negligible = np.abs(gradients).max(1) <= ZERO_SUM_MAX * np.abs(gradients).max(initial=0)
+        self._zero_sum += int((has_zero_sum | is_negligible).sum())
+
+
+def _find_head(model: nn.Module, shared: Collection[str]) -> nn.Module | None:
+    layers = [layer for layer in model.modules() if isinstance(layer, nn.Linear)]
+    if not layers or not 2 <= layers[-1].out_features <= CLASSES_MAX:
+        return None
+    shared_ids = {id(value) for name, value in parameters_of(model).items() if name in shared}
+    trained = (value for value in layers[-1].parameters() if value.requires_grad)
+    return layers[-1] if all(id(value) in shared_ids for value in trained) else None
+
+
+@cache
+def _projection(width: int, device: torch.device) -> Tensor:
+    """Return orthonormal columns, which are the same at all members."""
+    values = np.random.RandomState(0).standard_normal((width, DIMENSIONS))  # A frozen stream.
+    columns = np.linalg.solve(np.linalg.cholesky(values.T @ values), values.T).T
+    return torch.from_numpy(columns.astype(np.float32)).to(device)

@@ -1,0 +1,232 @@
+"""Find the member of a planned run whose labels are in another order; see `class_means`.
+
+Each member publishes a summary for each tenth of its plan, a *window*. Features change with the
+model, so only summaries of one window are compared. Every member compares all pairs, and so reaches
+the same result.
+
+An outvoted member drops its own rounds, until the conflict ends or a person accepts. Nobody ignores
+another's updates, so all still hold one model. A wrong majority, or two liars, can outvote an
+honest member.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+from itertools import combinations
+from typing import Annotated, ClassVar
+
+from p2pnode.protocols.api.events import AcceptChange, Event, StepsTaken
+from p2pnode.protocols.api.jobs import LABEL_WINDOWS, ClassMeans, LabelCheck
+from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.learning_mode import ModeContext
+from p2pnode.protocols.records.class_means import (
+    SUMMARY_BYTES_MAX,
+    Mismatch,
+    decode_summary,
+    find_mismatches,
+    find_outvoted,
+)
+from p2pnode.protocols.records.store import VERSION_MAX, RecordStore, RecordType
+from p2pnode.protocols.wire.fields import Cap, RecordDecoder, malformed
+from p2pnode.protocols.wire.identity import PeerId, peer_text
+from p2pnode.protocols.wire.messages import RecordKind
+
+MEMBERS_MAX = 32  # Comparisons grow with its square.
+# The second-clearest mismatch of two members begins a conflict at the first ratio, and ends it
+# below the second; see docs/design/learning.md.
+CONFLICT_RATIO = 2.0
+LASTING_RATIO = 1.5
+SLOTS = 2  # Members pass from one window to the next at different times.
+
+Pair = tuple[PeerId, PeerId]
+
+
+@dataclass(frozen=True, slots=True)
+class LabelRecord:
+    """A member's summary of one window."""
+
+    author: PeerId
+    number: Annotated[int, Cap(VERSION_MAX)]
+    window: Annotated[int, Cap(LABEL_WINDOWS)]
+    summary: Annotated[bytes, Cap(SUMMARY_BYTES_MAX)]
+
+    @property
+    def slot(self) -> bytes:
+        """See `Record`."""
+        return bytes([self.window % SLOTS])
+
+
+LABELS = RecordType(
+    kind=RecordKind.LABELS,
+    decoder=RecordDecoder(LabelRecord),
+    capacity=lambda limits: SLOTS * MEMBERS_MAX,
+    per_answer=SLOTS * MEMBERS_MAX,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class LabelSettings:
+    """This node's part in the check. It always compares the others' summaries.
+
+    Attributes:
+        summarizes: False if it sends nothing.
+        may_drop: False if an outvoted member only warns, because all share their gradients.
+    """
+
+    mode: ClassVar[str] = "labels"
+
+    summarizes: bool = True
+    may_drop: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LabelConflict:
+    """Two members, by their peer ids, whose labels differ.
+
+    Attributes:
+        member: The one that is outvoted, if either is.
+        labels: Pairs of a class of `member`, and the class of `other` that it looks like.
+    """
+
+    member: str
+    other: str
+    labels: tuple[tuple[int, int], ...]
+    is_outvoted: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LabelStatus:
+    """What the comparison of class means has found.
+
+    Attributes:
+        sees_labels: Whether this member's last window had a summary, or None before the first.
+        compared: The number of members in the latest comparison.
+        highest_ratio: Of any pair so far. A conflict begins at 2.
+        drops_rounds: True while this member does so, because it is outvoted.
+    """
+
+    sees_labels: bool | None = None
+    compared: int = 0
+    highest_ratio: float = 0.0
+    conflicts: tuple[LabelConflict, ...] = ()
+    drops_rounds: bool = False
+
+
+class LabelMode(RecordStore[LabelRecord]):
+    """Applies the rules in the module docstring, and writes `ModelState.label_check`."""
+
+    events: frozenset[type] = frozenset({StepsTaken, AcceptChange})
+
+    def __init__(self, settings: LabelSettings, context: ModeContext) -> None:
+        super().__init__(LABELS, context)
+        self._settings = settings
+        self._model = context.model
+        self._sees_labels: bool | None = None
+        self._is_accepted = False
+        self._compared: list[LabelRecord] = []
+        self._highest_ratio = 0.0
+        self._conflicts: dict[Pair, list[Mismatch]] = {}
+        self._outvoted: set[PeerId] = set()
+        self._state_check()
+
+    def on_event(self, event: Event, turn: Turn) -> None:
+        """Publish this member's summary, or record that a person has accepted its labels."""
+        match event:
+            case StepsTaken(class_means=ClassMeans(window, summary)) if self._summarizes:
+                self._sees_labels = bool(summary)
+                if summary:
+                    self._publish(window, summary, turn.now)
+                    self._compare()
+            case AcceptChange():
+                self._is_accepted |= self._me in self._outvoted
+        self._state_check()
+
+    def _publish(self, window: int, summary: bytes, now: float) -> None:
+        """The number grows with the window, so it also exceeds those from before a restart."""
+        number = max([window, *(each.number + 1 for each in self.records_of(self._me))])
+        self.publish(LabelRecord(self._me, min(number, VERSION_MAX), window, summary), now)
+
+    def accepts(self, record: LabelRecord) -> bool:
+        try:
+            decode_summary(record.summary)
+        except ValueError as error:
+            raise malformed(f"invalid class means: {error}") from None
+        return True
+
+    def on_received(self, record: LabelRecord, turn: Turn) -> None:
+        self._compare()
+        self._state_check()
+
+    def forget(self, author: PeerId) -> None:
+        super().forget(author)
+        self._judge([record for record in self._compared if record.author != author])
+        self._state_check()
+
+    @property
+    def _summarizes(self) -> bool:
+        return self._settings.summarizes and self._model.pace.members <= MEMBERS_MAX
+
+    def _state_check(self) -> None:
+        check = LabelCheck.ON if self._summarizes else LabelCheck.OFF
+        if self._me in self._outvoted and self._settings.may_drop and not self._is_accepted:
+            check = LabelCheck.OUTVOTED
+        self._model.label_check = check
+
+    # The comparison
+
+    def _compare(self) -> None:
+        """Judge the latest complete window. In part of one, a minority may look like a majority."""
+        windows = defaultdict[int, list[LabelRecord]](list)
+        for author in sorted(self.table):
+            for record in self.records_of(author):
+                windows[record.window].append(record)
+        for window, records in sorted(windows.items(), reverse=True):
+            is_complete = len(records) >= self._model.pace.members or window + 1 in windows
+            if is_complete and len(records) > 1:
+                is_older = bool(self._compared) and window < self._compared[0].window
+                if records != self._compared and not is_older:
+                    self._judge(records)
+                return
+
+    def _judge(self, records: list[LabelRecord]) -> None:
+        summaries = {record.author: decode_summary(record.summary) for record in records}
+        conflicts = {}
+        opponents = defaultdict[PeerId, set[PeerId]](set)
+        for pair in combinations(summaries, 2):
+            first, second = pair
+            mismatches = find_mismatches(summaries[first], summaries[second])
+            ratio = mismatches[1].ratio if len(mismatches) > 1 else 0.0
+            self._highest_ratio = max(self._highest_ratio, ratio)
+            ratio_min = LASTING_RATIO if pair in self._conflicts else CONFLICT_RATIO
+            if ratio >= ratio_min:
+                conflicts[pair] = [each for each in mismatches if each.ratio >= ratio_min]
+                opponents[first].add(second)
+                opponents[second].add(first)
+        self._compared = records
+        self._conflicts = conflicts
+        self._outvoted = find_outvoted(opponents)
+
+    def status(self) -> LabelStatus:
+        """Return the conflicts, those of outvoted members first."""
+        conflicts = [self._describe(pair, found) for pair, found in self._conflicts.items()]
+        return LabelStatus(
+            sees_labels=self._sees_labels,
+            compared=len(self._compared),
+            highest_ratio=round(self._highest_ratio, 2),
+            conflicts=tuple(sorted(conflicts, key=lambda each: not each.is_outvoted)),
+            drops_rounds=self._model.label_check is LabelCheck.OUTVOTED,
+        )
+
+    def _describe(self, pair: Pair, mismatches: list[Mismatch]) -> LabelConflict:
+        member, other = pair
+        labels = [(each.label, each.other_label) for each in mismatches]
+        if other in self._outvoted:
+            member, other = other, member
+            labels = [(second, first) for first, second in labels]
+        return LabelConflict(
+            member=peer_text(member),
+            other=peer_text(other),
+            labels=tuple(sorted(labels)),
+            is_outvoted=member in self._outvoted,
+        )
