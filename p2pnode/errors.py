@@ -122,7 +122,7 @@ class ErrorCode(StrEnum):
     JOIN_TIMED_OUT = "join-timed-out"  # The run's weights, or `min_members`, did not arrive.
     JOIN_REFUSED = "join-refused"  # A member did not accept the invitation or the settings.
     MODEL_MISMATCH = "model-mismatch"  # The model's tensors differ from the run's.
-    SETUP_MISMATCH = "setup-mismatch"  # The learning rate or input scale is far from the run's.
+    SETUP_MISMATCH = "setup-mismatch"  # The rate, input scale or class order is unlike the run's.
     CHECKPOINT_MISMATCH = "checkpoint-mismatch"  # What is saved belongs to another model or run.
     RUN_FINISHED = "run-finished"  # The run takes no further step.
     NO_RUN_TO_RESUME = "no-run-to-resume"  # `resume_step` or `serve` needs an earlier run.

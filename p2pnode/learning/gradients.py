@@ -31,6 +31,9 @@ from p2pnode.protocols.encoding.tensors import State
 
 RANK = 4  # Rank 2 cost over a point; see docs/design/learning.md.
 POWER_ITERATIONS = 2
+# Only the mean is clipped, so the error of a gradient this much larger than usual would dominate
+# many later steps. It is dropped.
+SPIKE_FACTOR = 30.0
 # A product of hostile factors is then no larger than the values of a whole tensor can be.
 FACTOR_MAX = math.sqrt(127 * SCALE_MAX / RANK)
 
@@ -51,6 +54,7 @@ class GradientCode:
         *first_blocks, self._blocks = accumulate(map(_blocks, self._sizes.values()), initial=0)
         self._first_blocks = dict(zip(self._shapes, first_blocks, strict=True))
         self._errors: State = {}
+        self._usual_size = 0.0  # A slowly decaying peak of the gradients' largest values.
         self._generator = torch.Generator().manual_seed(0)  # The script's own is left alone.
         self.size = self._blocks * BLOCK_BYTES
 
@@ -62,8 +66,11 @@ class GradientCode:
         """
         present = [name for name in self._shapes if name in gradients]
         largest = nn.utils.get_total_norm([gradients[name] for name in present], math.inf)
-        if not float(largest) / loss_scale <= SCALE_MAX:
+        size = float(largest) / loss_scale
+        if not size <= SCALE_MAX:
             return np.full(self._blocks, np.nan, "<f4").tobytes().ljust(self.size, b"\0")
+        is_spike = size > SPIKE_FACTOR * self._usual_size > 0
+        self._usual_size = 2 * self._usual_size if is_spike else max(size, 0.9 * self._usual_size)
         flat = torch.zeros(self._blocks * BLOCK_SIZE, dtype=torch.float32, device=device)
         with torch.autocast(device.type, enabled=False):
             for name in present:
@@ -71,13 +78,15 @@ class GradientCode:
                 if self._is_factored(name):
                     sent = self._factor(name, sent.flatten(1))
                 self._view(flat, name).copy_(sent.flatten())
+        if is_spike:
+            self.forget_errors()
         values, scales = quantize(flat)  # Its blocks have the same size.
         scales = scales.cpu()
         scales[[self._first_blocks[name] for name in self._shapes.keys() - present]] = NO_GRADIENT
         return scales.numpy().astype("<f4").tobytes() + values.cpu().numpy().tobytes()
 
     def forget_errors(self) -> None:
-        """Call this if the last factors were not used. Their error belongs to no step."""
+        """Drop what the factors have missed, because it belongs to steps that don't count."""
         self._errors.clear()
 
     def mean(
@@ -113,7 +122,9 @@ class GradientCode:
             right = left @ matrix
         self._errors[name] = matrix.addmm_(left.T, right, alpha=-1)
         # The two vectors may share a block, so they get the same range.
-        scale = (left.abs().amax(1, keepdim=True) * right.abs().amax(1, keepdim=True)).sqrt()
+        scale: Tensor = (
+            left.abs().amax(1, keepdim=True) * right.abs().amax(1, keepdim=True)
+        ).sqrt()
         return scale * torch.cat([_with_unit_range(left), _with_unit_range(right)], dim=1)
 
     def _weighted_sum(self, name: str, sent: Tensor, weights: Tensor) -> Tensor:

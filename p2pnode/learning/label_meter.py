@@ -11,6 +11,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from functools import cache, partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
@@ -38,22 +39,19 @@ class LabelMeter:
     """
 
     def __init__(self, model: nn.Module | None = None, shared: Collection[str] = ()) -> None:
-        self._head = None if model is None else _find_head(model, shared)
+        self._head = None if model is None else find_head(model, shared)
+        if self._head is not None and not 2 <= self._head.out_features <= CLASSES_MAX:
+            self._head = None
         self._handle: RemovableHandle | None = None
         self._window: int | None = None  # None until the first call of `take`.
         self._reset()
-
-    def __reduce__(self) -> tuple[type[LabelMeter], tuple[()]]:
-        """A hook is copied and pickled along with its model, but its measurements must not be."""
-        return LabelMeter, ()
 
     def take(self, steps: int, plan: int) -> ClassMeans | None:
         """Begin to measure, and return the summary of a window if one has just ended."""
         window = LABEL_WINDOWS * steps // plan
         if self._window is None:
             self._window = window
-            if self._head is not None:
-                self._handle = self._head.register_forward_hook(self)
+            self.resume()
         if window <= self._window or window >= LABEL_WINDOWS:
             return None
         self._window = window
@@ -63,11 +61,22 @@ class LabelMeter:
         self._reset()
         return ClassMeans(window, encode_summary(*totals) if totals and is_classifier else b"")
 
-    def close(self) -> None:
-        """Remove the hook, and measure no more."""
-        self._head = None
+    def resume(self) -> None:
+        """Install the hook, if measuring has begun."""
+        if self._head is not None and self._window is not None and self._handle is None:
+            _meters[id(self._head)] = self
+            self._handle = self._head.register_forward_hook(_hook)
+
+    def pause(self) -> None:
+        """Remove the hook, so that a copy or a pickle of the model doesn't refer to it."""
         if self._handle is not None:
             self._handle.remove()
+            self._handle = None
+
+    def close(self) -> None:
+        """Measure no more."""
+        self.pause()
+        self._head = None
         self._reset()
 
     def _reset(self) -> None:
@@ -78,13 +87,15 @@ class LabelMeter:
         self._single = 0
         self._zero_sum = 0
 
-    def __call__(self, head: nn.Module, args: tuple[Any, ...], outputs: Any) -> None:
-        if torch.compiler.is_compiling() or head is not self._head or not head.training:
+    def on_forward(self, head: nn.Module, inputs: Tensor, outputs: Tensor) -> None:
+        """Record a call of the last layer, once its gradient is known."""
+        if head is not self._head or not head.training:
             return
         if self._samples < WINDOW_SAMPLES_MAX:
             with suppress(Exception):
                 if outputs.requires_grad and outputs.dim() == 2:
-                    outputs.register_hook(partial(self._on_gradient, args[0].detach()))
+                    hook = partial(self._on_gradient, inputs.detach())
+                    outputs.register_hook(hook)  # type: ignore[no-untyped-call]
 
     def _on_gradient(self, features: Tensor, gradient: Tensor | None) -> None:
         if gradient is None:
@@ -120,13 +131,28 @@ class LabelMeter:
         self._single += int(is_single.sum())
         # A confident softmax rounds the label's gradient to zero.
         has_zero_sum = np.abs(gradients.sum(1)) <= ZERO_SUM_MAX * np.abs(gradients).sum(1)
-        is_negligible = np.abs(gradients).max(1) <= ZERO_SUM_MAX * np.abs(gradients).max(initial=0)
-        self._zero_sum += int((has_zero_sum | is_negligible).sum())
+        self._zero_sum += int((has_zero_sum | ~is_negative.any(1)).sum())
 
 
-def _find_head(model: nn.Module, shared: Collection[str]) -> nn.Module | None:
+# By the id of their layer. The hook is a plain function, because a script may pass its model to
+# `torch.jit.script`, which compiles hooks too.
+_meters = WeakValueDictionary[int, LabelMeter]()
+
+
+def _hook(head: nn.Module, args: tuple[Tensor], outputs: Tensor) -> None:
+    if not torch.jit.is_scripting():  # type: ignore[attr-defined]
+        _record(head, args, outputs)
+
+
+def _record(head: nn.Module, args: tuple[Tensor, ...], outputs: Tensor) -> None:
+    if args and not torch.compiler.is_compiling() and (meter := _meters.get(id(head))):
+        meter.on_forward(head, args[0], outputs)
+
+
+def find_head(model: nn.Module, shared: Collection[str]) -> nn.Linear | None:
+    """Return the model's last linear layer, unless it is trained locally."""
     layers = [layer for layer in model.modules() if isinstance(layer, nn.Linear)]
-    if not layers or not 2 <= layers[-1].out_features <= CLASSES_MAX:
+    if not layers:
         return None
     shared_ids = {id(value) for name, value in parameters_of(model).items() if name in shared}
     trained = (value for value in layers[-1].parameters() if value.requires_grad)

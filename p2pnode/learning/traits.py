@@ -15,6 +15,7 @@ from typing import Any
 from torch import nn
 from torch.nn.modules.dropout import _DropoutNd
 from torch.nn.modules.loss import _Loss
+from torch.utils.data import Subset
 
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.wire.messages import Trait
@@ -48,7 +49,6 @@ SYNONYMS = {
 }
 
 log = logging.getLogger(__name__)
-WRAPPERS_MAX = 8
 PLACEHOLDER_NAME = re.compile(r"LABEL_\d+")  # What transformers calls an unnamed class.
 
 
@@ -158,9 +158,10 @@ def _format(value: object) -> str:
 
 def names_in_data(data: Any) -> tuple[str, ...]:
     """Return the class names of a data set or its loader, as in torchvision, or an empty tuple."""
-    for _ in range(WRAPPERS_MAX):  # A `DataLoader` or a `Subset`.
-        if not hasattr(data, "classes"):
-            data = getattr(data, "dataset", None)
+    if not hasattr(data, "classes"):
+        data = getattr(data, "dataset", None)
+    while isinstance(data, Subset):  # Any other wrapper may change the labels.
+        data = data.dataset
     names: Any = getattr(data, "classes", None)
     is_renumbered = getattr(data, "target_transform", None) is not None
     return tuple(names) if are_names(names) and not is_renumbered else ()

@@ -134,6 +134,7 @@ class GradientHook(StepHook):
         self._was_level = False  # Whether a step has been shared since this start.
         self._timing = _Timing(plan=planned.plan, size=code.size)
         self._hooks = self.install()
+        loop.on_given_up = code.forget_errors
 
     def close(self) -> None:
         """Leave the optimizer alone."""

@@ -20,6 +20,7 @@ from p2pnode.ipc.calls import CheckSetup
 from p2pnode.learning.checks import check_optimizer, describe_outsiders, optimized_by
 from p2pnode.learning.hooks.optimizer_hook import read_rate
 from p2pnode.learning.hooks.step_hook import StepHook, trains_any
+from p2pnode.learning.label_meter import find_head
 from p2pnode.learning.setup import InputMeter, base_rate, shared_ids
 from p2pnode.learning.traits import names_in_data
 from p2pnode.loop.host.model import LoopModel
@@ -67,8 +68,12 @@ class SetupWatch(StepHook):
             self._report(may_wait=False)
 
     def on_loader(self, loader: object) -> None:
-        """Read the class names of the first training data that have any."""
-        if not self._is_private:
+        """Read the class names of the first training data that have any.
+
+        Without a shared last layer, the members may have classes of their own.
+        """
+        is_due = self._answer is None and not self._is_private
+        if is_due and find_head(self._loop.model, self._loop.names) is not None:
             with suppress(Exception):  # A property of the user's may fail.
                 self._classes = self._classes or names_in_data(loader)
 

@@ -320,8 +320,8 @@ class Node:
 
         Raises:
             ConfigError: The node has stopped by itself, because its learning rate or the scale of
-                its inputs differs tenfold from the run's. Methods that need a running node then
-                raise the same error, whose code is `SETUP_MISMATCH`.
+                its inputs differs tenfold from the run's, or a class has another label. Methods
+                that need a running node then raise the same error, with the code `SETUP_MISMATCH`.
             P2PNodeError: A planned run has ended, but its final model could not be saved.
         """
         await self._wind_down()
@@ -688,9 +688,11 @@ class Node:
         """Declare that this node's data have truly changed, and that its sensor is not broken.
 
         A node drops rounds whose steps have suddenly become far longer (alert `rounds-dropped`),
-        and keeps its last good model while the shared model is worse (alert `model-kept`). After
-        this call, it publishes its next rounds, and serves the shared model. If its data are wrong
-        after all, that damages the model of all members.
+        or whose labels are outvoted (`labels-differ`). It keeps its last good model while the
+        shared model is worse (`model-kept`).
+
+        After this call, it publishes its next rounds, and serves the shared model. If its data are
+        wrong after all, that damages the model of all members.
 
         Returns:
             False if the node was neither dropping rounds nor keeping an earlier model.

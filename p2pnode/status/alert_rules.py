@@ -240,7 +240,7 @@ def _mistake_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.MEMBER_REFUSED,
             Severity.WARNING,
             f"{quote(member.name)} was refused, because its {member.difference}",
-            f"have {quote(member.name)} correct that value and join again",
+            f"have {quote(member.name)} correct that and join again",
             f"if the run's value is the wrong one, correct it, and have all {NEW_RUN_HINT}",
             subject=member.id,
         )
@@ -265,8 +265,10 @@ def _label_alerts(status: NodeStatus) -> Iterator[Alert]:
         elif conflict.member == status.peer_id and status.labels.drops_rounds:
             line = "most members have other labels, so this node's data don't count for now"
             hints.append(f"if its labels are right, run {command('accept', Path(status.data_dir))}")
+        elif status.gradients is not None:
+            line = f"{member} has other labels than most members, and its gradients harm the model"
         else:
-            line = f"{member} has other labels than most members, so the model may lose its classes"
+            line = f"{member} has other labels than most members, so its data may not count"
         subject = conflict.member if conflict.is_outvoted else None
         message = f"{line}: {figures}"
         yield _alert(AlertCode.LABELS_DIFFER, Severity.WARNING, message, *hints, subject=subject)

@@ -200,7 +200,7 @@ class MemberStatus:
         test_loss: The shared model's loss on its validation data.
         train_loss: Its recent mean training loss.
         stride: How far its steps move the weights, in `sparse` mode.
-        dropped_rounds: The number of rounds that it has dropped, because they were far too long.
+        dropped_rounds: The number of rounds that it has dropped.
         version: Its p2pnode version.
         seconds_ago: The age of this report.
         links: The ids of its active peers.

@@ -291,6 +291,7 @@ class Terms:
         interval_s: Goes into the update's header; see `UpdateHeader`.
         is_on_hold: True while the node works on the sum. Even a required fragment waits for that.
         accepted_changes: The number of `AcceptChange` events since the node's start.
+        label_check: Whether to summarize classes, and whether to drop rounds because of them.
     """
 
     first: int

@@ -74,7 +74,8 @@ def encode_summary(counts: Floats, sums: Floats, squares: Floats) -> bytes:
     variances = (squares[labels] / samples - (means**2).sum(1)).clip(0) / (samples - 1)
     if len(counts) == len(labels) == 2:  # Only the direction from one to the other is telling.
         means = means - means.mean(0)
-        variances = np.full(2, variances.sum() / 4)
+        # Twice the true error, because the second mismatch then only mirrors the first.
+        variances = np.full(2, variances.sum())
     lengths = np.linalg.norm(means, axis=1) + 1e-30
     classes = np.zeros(len(labels), _CLASS)
     classes["label"] = labels

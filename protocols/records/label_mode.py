@@ -11,6 +11,7 @@ honest member.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from dataclasses import dataclass
 from itertools import combinations
@@ -27,7 +28,7 @@ from p2pnode.protocols.records.class_means import (
     find_mismatches,
     find_outvoted,
 )
-from p2pnode.protocols.records.store import VERSION_MAX, RecordStore, RecordType
+from p2pnode.protocols.records.store import RecordStore, RecordType
 from p2pnode.protocols.wire.fields import Cap, RecordDecoder, malformed
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.messages import RecordKind
@@ -37,7 +38,7 @@ MEMBERS_MAX = 32  # Comparisons grow with its square.
 # below the second; see docs/design/learning.md.
 CONFLICT_RATIO = 2.0
 LASTING_RATIO = 1.5
-SLOTS = 2  # Members pass from one window to the next at different times.
+SLOTS = 3  # Members pass from one window to the next at different times.
 
 Pair = tuple[PeerId, PeerId]
 
@@ -47,7 +48,6 @@ class LabelRecord:
     """A member's summary of one window."""
 
     author: PeerId
-    number: Annotated[int, Cap(VERSION_MAX)]
     window: Annotated[int, Cap(LABEL_WINDOWS)]
     summary: Annotated[bytes, Cap(SUMMARY_BYTES_MAX)]
 
@@ -56,12 +56,17 @@ class LabelRecord:
         """See `Record`."""
         return bytes([self.window % SLOTS])
 
+    @property
+    def number(self) -> int:
+        """See `Record`. A window is never revised, so a member can cause only few comparisons."""
+        return self.window
+
 
 LABELS = RecordType(
     kind=RecordKind.LABELS,
     decoder=RecordDecoder(LabelRecord),
     capacity=lambda limits: SLOTS * MEMBERS_MAX,
-    per_answer=SLOTS * MEMBERS_MAX,
+    per_answer=2 * MEMBERS_MAX,
 )
 
 
@@ -70,7 +75,7 @@ class LabelSettings:
     """This node's part in the check. It always compares the others' summaries.
 
     Attributes:
-        summarizes: False if it sends nothing.
+        summarizes: False if it sends nothing, and never drops a round.
         may_drop: False if an outvoted member only warns, because all share their gradients.
     """
 
@@ -102,13 +107,11 @@ class LabelStatus:
     Attributes:
         sees_labels: Whether this member's last window had a summary, or None before the first.
         compared: The number of members in the latest comparison.
-        highest_ratio: Of any pair so far. A conflict begins at 2.
         drops_rounds: True while this member does so, because it is outvoted.
     """
 
     sees_labels: bool | None = None
     compared: int = 0
-    highest_ratio: float = 0.0
     conflicts: tuple[LabelConflict, ...] = ()
     drops_rounds: bool = False
 
@@ -124,8 +127,9 @@ class LabelMode(RecordStore[LabelRecord]):
         self._model = context.model
         self._sees_labels: bool | None = None
         self._is_accepted = False
+        self._first_window = math.inf  # That was published in this start.
+        self._window_max = LABEL_WINDOWS  # A later one is false, because members keep pace.
         self._compared: list[LabelRecord] = []
-        self._highest_ratio = 0.0
         self._conflicts: dict[Pair, list[Mismatch]] = {}
         self._outvoted: set[PeerId] = set()
         self._state_check()
@@ -133,19 +137,21 @@ class LabelMode(RecordStore[LabelRecord]):
     def on_event(self, event: Event, turn: Turn) -> None:
         """Publish this member's summary, or record that a person has accepted its labels."""
         match event:
-            case StepsTaken(class_means=ClassMeans(window, summary)) if self._summarizes:
-                self._sees_labels = bool(summary)
-                if summary:
-                    self._publish(window, summary, turn.now)
-                    self._compare()
+            case StepsTaken(steps=steps, class_means=means) if plan := self._model.pace.plan:
+                self._window_max = 1 + LABEL_WINDOWS * steps // plan
+                if means is not None and self._summarizes:
+                    self._publish(means, turn.now)
             case AcceptChange():
                 self._is_accepted |= self._me in self._outvoted
         self._state_check()
 
-    def _publish(self, window: int, summary: bytes, now: float) -> None:
-        """The number grows with the window, so it also exceeds those from before a restart."""
-        number = max([window, *(each.number + 1 for each in self.records_of(self._me))])
-        self.publish(LabelRecord(self._me, min(number, VERSION_MAX), window, summary), now)
+    def _publish(self, means: ClassMeans, now: float) -> None:
+        self._sees_labels = bool(means.summary)
+        is_new = all(each.window < means.window for each in self.records_of(self._me))
+        if means.summary and is_new:
+            self._first_window = min(self._first_window, means.window)
+            self.publish(LabelRecord(self._me, means.window, means.summary), now)
+        self._compare()
 
     def accepts(self, record: LabelRecord) -> bool:
         try:
@@ -169,9 +175,14 @@ class LabelMode(RecordStore[LabelRecord]):
 
     def _state_check(self) -> None:
         check = LabelCheck.ON if self._summarizes else LabelCheck.OFF
-        if self._me in self._outvoted and self._settings.may_drop and not self._is_accepted:
-            check = LabelCheck.OUTVOTED
-        self._model.label_check = check
+        self._model.label_check = LabelCheck.OUTVOTED if self._must_drop else check
+
+    @property
+    def _must_drop(self) -> bool:
+        if self._me not in self._outvoted or self._is_accepted or not self._settings.may_drop:
+            return False
+        # A summary from before a restart says nothing, because the labels may be corrected now.
+        return self._compared[0].window >= self._first_window
 
     # The comparison
 
@@ -180,10 +191,15 @@ class LabelMode(RecordStore[LabelRecord]):
         windows = defaultdict[int, list[LabelRecord]](list)
         for author in sorted(self.table):
             for record in self.records_of(author):
-                windows[record.window].append(record)
+                if record.window <= self._window_max:
+                    windows[record.window].append(record)
+        ahead = set[PeerId]()
         for window, records in sorted(windows.items(), reverse=True):
-            is_complete = len(records) >= self._model.pace.members or window + 1 in windows
-            if is_complete and len(records) > 1:
+            authors = {record.author for record in records}
+            # A member that is ahead may have replaced its summary, which must not end a conflict.
+            is_passed = bool(ahead) and ahead <= authors
+            ahead |= authors
+            if len(records) > 1 and (is_passed or len(records) >= self._model.pace.members):
                 is_older = bool(self._compared) and window < self._compared[0].window
                 if records != self._compared and not is_older:
                     self._judge(records)
@@ -197,7 +213,6 @@ class LabelMode(RecordStore[LabelRecord]):
             first, second = pair
             mismatches = find_mismatches(summaries[first], summaries[second])
             ratio = mismatches[1].ratio if len(mismatches) > 1 else 0.0
-            self._highest_ratio = max(self._highest_ratio, ratio)
             ratio_min = LASTING_RATIO if pair in self._conflicts else CONFLICT_RATIO
             if ratio >= ratio_min:
                 conflicts[pair] = [each for each in mismatches if each.ratio >= ratio_min]
@@ -205,16 +220,21 @@ class LabelMode(RecordStore[LabelRecord]):
                 opponents[second].add(first)
         self._compared = records
         self._conflicts = conflicts
-        self._outvoted = find_outvoted(opponents)
+        members = self._model.pace.members
+        # A tie must not look like a majority just because a member's summary is missing.
+        self._outvoted = {
+            peer
+            for peer in find_outvoted(opponents)
+            if len(records) >= members or 2 * len(opponents[peer]) > members
+        }
 
     def status(self) -> LabelStatus:
-        """Return the conflicts, those of outvoted members first."""
+        """Return the conflicts."""
         conflicts = [self._describe(pair, found) for pair, found in self._conflicts.items()]
         return LabelStatus(
             sees_labels=self._sees_labels,
             compared=len(self._compared),
-            highest_ratio=round(self._highest_ratio, 2),
-            conflicts=tuple(sorted(conflicts, key=lambda each: not each.is_outvoted)),
+            conflicts=tuple(conflicts),
             drops_rounds=self._model.label_check is LabelCheck.OUTVOTED,
         )
 

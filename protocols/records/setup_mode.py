@@ -270,12 +270,16 @@ def _compare(own: Setup, record: SetupRecord) -> Statement:
 
 
 def _describe_difference(refusal: Statement, own: Setup, run: SetupRecord) -> str:
-    but = f"but {quote(display_name(run.name, run.author))} has set the run's to"
+    starter = quote(display_name(run.name, run.author))
     if refusal is Statement.CLASSES_REFUSED:
         if moved := moved_class(own.classes, run.classes):
             name, label, run_label = moved
-            return f"class {quote(name)!r} has the label {label}, {but} {run_label}"
-        return "classes have other labels than the run's"
+            return (
+                f"`dataset.classes` has {quote(name)!r} at position {label}, "
+                f"but that of {starter}, who started the run, at position {run_label}"
+            )
+        return "`dataset.classes` are in another order than the run's"
+    but = f"but {starter} has set the run's to"
     if refusal is Statement.RATE_REFUSED:
         return f"base learning rate is {own.rate:.3g}, {but} {run.setup.rate:.3g}"
     return (

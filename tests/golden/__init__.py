@@ -229,7 +229,7 @@ def _other_records() -> dict[str, Message]:
         figures=struct.pack(">dd", 0.001, 0.5),
         classes=class_hashes(["cat", "dog"]),
     )
-    labels = LabelRecord(KEY.peer, number=4, window=3, summary=b"\x07\x00\x30\x7f" + bytes(31))
+    labels = LabelRecord(KEY.peer, window=3, summary=b"\x07\x00\x30\x7f" + bytes(31))
     return {
         name: Records(kind, (sign_record(KEY, kind, SCOPE, record),), record_key(record))
         for name, kind, record in (

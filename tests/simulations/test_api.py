@@ -160,8 +160,9 @@ def with_swapped_labels(shard: p2pnode.Shard) -> p2pnode.Task:
     return replace(task, train_data=(inputs, labels if shard.index else 9 - labels))
 
 
-def test_a_daemon_with_other_labels_is_outvoted() -> None:
-    result = p2pnode.simulate(with_swapped_labels, nodes=3, alpha=0.0, steps=300)
+@pytest.mark.parametrize("seed", [0, 1])
+def test_a_daemon_with_other_labels_is_outvoted(seed: int) -> None:
+    result = p2pnode.simulate(with_swapped_labels, nodes=3, alpha=0.0, steps=300, seed=seed)
     [[run]] = result.runs.values()
     assert run.series[-1].accuracy_min > 0.93
 

@@ -84,6 +84,7 @@ class LoopHost(Host):
     def give_up_round(self) -> None:
         """Forget the losses. The loop keeps its optimizer's state and its buffers."""
         self._forget_losses()
+        self._loop.on_given_up()
 
     def on_replaced(self) -> None:
         self._forget_losses()

@@ -50,6 +50,8 @@ class LoopModel:
         unshared: The tensors that peers never receive. Copy them between two steps.
         statistics: The running statistics that members pool.
         optimizers: Sees the optimizer steps from the first `step` until `end`.
+        labels: Summarizes the classes for the label check.
+        on_given_up: Called when the local progress is discarded.
         steps: Number of optimizer steps so far.
         thread: The thread that has taken the last step.
         has_stepped: True once `step` has been called.
@@ -79,6 +81,7 @@ class LoopModel:
         self.statistics = RunningStatistics(model, buffer_names)
         self.optimizers = OptimizerHook(model, names)
         self.labels = LabelMeter(model, names)
+        self.on_given_up: Callable[[], None] = lambda: None
         self.losses = RecentLosses()
         self.steps = 0
         self.thread = threading.current_thread()
@@ -113,6 +116,7 @@ class LoopModel:
         self.has_stepped = True
         if self._sync is None:
             self._capture.after_step()
+        self.labels.resume()
         if not self.has_ended:
             self._hooks = self._hooks or self.optimizers.install()
         self.parameters.masters.after_step()

@@ -53,6 +53,12 @@ def test_what_the_factors_miss_arrives_later_despite_an_overflow(overflow: float
     assert (total - gradient).norm() < 0.03 * gradient.norm()
 
 
+def test_a_spike_does_not_dominate_later_steps() -> None:
+    code = GradientCode(SHAPES)
+    norms = [received(code, size * torch.randn(40, 30)).norm() for size in (1, 1, 1e4, 1, 1)]
+    assert max(norms[3:]) < 3 * norms[0]
+
+
 def test_a_product_of_hostile_factors_has_a_finite_norm() -> None:
     code = GradientCode({"weight": torch.Size([1000, 1000])})
     blocks = code.size // (SCALE_BYTES + BLOCK_SIZE)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import copy
+import pickle
 import time
+import warnings
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -114,6 +116,10 @@ def test_nothing_is_sent_without_labels_or_with_the_check_off(tmp_path: Path) ->
     assert [each.labels.sees_labels for each in statuses] == [True, False, None]
     assert not any(each.labels.compared for each in statuses)
     copy.deepcopy(ann.swarm.model)(INPUTS).sum().backward()  # The hook is copied too.
+    with warnings.catch_warnings(action="ignore"):  # It is deprecated.
+        assert torch.jit.script(ann.swarm.model)(INPUTS).shape == (len(INPUTS), 2)
+    with ann.swarm.shared():
+        assert b"p2pnode" not in pickle.dumps(ann.swarm.model[-1])  # type: ignore[index]
     at_once(*(site.finish for site in sites))
     assert not any(layer._forward_hooks for layer in ann.swarm.model.modules())
 

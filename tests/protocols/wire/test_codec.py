@@ -86,6 +86,7 @@ def test_golden_records_are_signed_by_their_makers_for_one_swarm_and_kind() -> N
         "PROGRESS": 1,
         "RUNNING_STATISTICS": 1,
         "SETUP": 1,
+        "LABELS": 1,
     }
     assert {kind for kind, _ in signed} == set(m.RecordKind)
     membership = (m.RecordKind.ADMISSION, m.RecordKind.BAN)

@@ -175,7 +175,7 @@ def test_a_private_node_states_its_rate_and_stride_but_no_loss_or_input_scale(
 def test_disclosure_knows_every_field_of_a_round() -> None:
     """Before extending this set, filter the new field in `disclosed_round` if it needs that."""
     names = {field.name for kind in (ModelTrained, StepsTaken) for field in fields(kind)}
-    filtered = {"loss", "samples", "trouble", "statistics"}
+    filtered = {"loss", "samples", "trouble", "statistics", "class_means"}
     update = {"digest", "size", "leaves", "first", "codes", "steps", "spent"}
     update |= {"verdict"}  # A private node's scorer uses no data.
     update |= {"strides"}  # They follow from noisy steps, and from the peers' headers.
