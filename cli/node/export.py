@@ -108,6 +108,12 @@ def export(
         result["members"] = members
         listed = (f"{printable(each['name'])} ({each['steps']:,} steps)" for each in members)
         notes.append(f"trained by {', '.join(listed)}")
+    if "aggregated" in metadata:
+        result["aggregated"] = True
+        notes.append(
+            "the members' updates were added up on their way, so the ledger names only the "
+            "aggregators, and does not prove who has contributed"
+        )
     result["checksum"] = checksum_tensors(path)[:CHECKSUM_DIGITS]
     notes.append(f"members with the same model get the same checksum: {result['checksum']}")
     if is_adapter and path.name == PEFT_WEIGHTS:

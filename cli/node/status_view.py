@@ -12,6 +12,7 @@ from p2pnode.cli.render import UNKNOWN, count, counted, duration, number, percen
 from p2pnode.config.config import command
 from p2pnode.monitoring.metric_text import describe_metrics
 from p2pnode.notices import printable
+from p2pnode.protocols.aggregation.status import AggregationStatus
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
@@ -409,6 +410,21 @@ def _format_views(status: NodeStatus) -> str:
     return f"the worst is {worst.name}'s, with {_format_shared_score(worst)}; {agreed}"
 
 
+def _format_aggregation(status: NodeStatus, aggregation: AggregationStatus) -> str:
+    if not aggregation.aggregator:
+        return "none now; the first member that needs training takes the role"
+    names = {member.id: printable(member.name) for member in status.members}
+    name = names.get(aggregation.aggregator, aggregation.aggregator[-SHORT_ID_LENGTH:])
+    if aggregation.aggregator == status.peer_id:
+        name = "this node"
+    if not aggregation.members:
+        return f"{name}, which is counting the members"
+    return (
+        f"{name}, for {count(aggregation.contributors)} contributing of "
+        f"{counted(aggregation.members, 'member')}; a round takes {aggregation.round_s:,.1f} s"
+    )
+
+
 def _ledger_rows(status: NodeStatus, ledger: LedgerStatus) -> Iterator[Row]:
     parts = [
         f"{count(status.ledger_entries)} from {counted(ledger.authors, 'node')} "
@@ -423,6 +439,8 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerStatus) -> Iterator[Row]:
     if status.bytes_per_gradient is not None:
         counts += f"; {number(status.bytes_per_gradient, digits=2)} bytes received for each"
     yield "entries" if status.mode == "sparse" else "gradients", counts
+    if ledger.aggregation is not None:
+        yield "aggregator", _format_aggregation(status, ledger.aggregation)
     if ledger.interval_s >= 1:
         yield "interval", f"{ledger.interval_s:,.0f} s between updates, for the slowest link or cap"
 

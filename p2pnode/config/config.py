@@ -31,13 +31,20 @@ from p2pnode.config.public_network import (
     check_bootstrap_address,
 )
 from p2pnode.config.rates import Rates, patience_s
-from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE, SPARSE_AUTHORS_MAX
+from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE
 from p2pnode.config.units import format_size, parse_rate, parse_size
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.modes import LEARNING_MODES, Mode, base_mode
 from p2pnode.protocols.registry import is_user_code
 from p2pnode.protocols.wire.identity import peer_from_text
-from p2pnode.protocols.wire.limits import EDGE, LAPTOP, PATIENCE_S, STEPS_MAX, Limits
+from p2pnode.protocols.wire.limits import (
+    EDGE,
+    LAPTOP,
+    PATIENCE_S,
+    PLANNED_MEMBERS_MAX,
+    STEPS_MAX,
+    Limits,
+)
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 from p2pnode.protocols.wire.messages import RUN_NAME_BYTES_MAX
 
@@ -215,7 +222,6 @@ class Config(LearningSettings):
         "while the others idle. auto: follow the invitation. With auto, a new swarm gets a mode "
         "that supports the task and all chosen settings: sparse if possible, scalars for a reward, "
         "and models for float64 or complex parameters, or if open, encoding or merge is set. "
-        f"Above {SPARSE_AUTHORS_MAX} members, consider modest. "
         "A mode of your own, as in file.py:MyMode, replaces models, and every member must name it.",
         choices=(AUTO, *LEARNING_MODES),
     )
@@ -286,6 +292,7 @@ class Config(LearningSettings):
         1,
         "The quorum: a planned run begins and goes on only with this many members that train.",
         low=1,
+        high=PLANNED_MEMBERS_MAX,
         in_loops=False,
     )
     patience_s: float = setting(

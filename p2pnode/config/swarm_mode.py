@@ -11,8 +11,6 @@ from p2pnode.protocols.modes import LEARNING_MODES
 AUTO = "auto"
 DEFAULT_MODE = "sparse"  # If the model supports it.
 MODELS_MODE = "models"
-# Every member receives every update, so more authors than this raise an alert.
-SPARSE_AUTHORS_MAX = 512
 MODE_BYTES = 2
 
 

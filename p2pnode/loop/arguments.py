@@ -16,6 +16,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.sharing import Share
 from p2pnode.loop.host.validation import Evaluate
 from p2pnode.loop.joining import TIMEOUT_S
+from p2pnode.protocols.wire.limits import PLANNED_MEMBERS_MAX
 from p2pnode.storage.gradient_terms import GradientTerms
 
 
@@ -106,9 +107,10 @@ def parse_config(config: Mapping[str, object] | None) -> dict[str, object]:
 
 
 def parse_min_members(min_members: int) -> int:
-    if not isinstance(min_members, Integral) or min_members < 1:
+    if not isinstance(min_members, Integral) or not 1 <= min_members <= PLANNED_MEMBERS_MAX:
         raise ConfigError(
-            f"min_members must be an integer from 1, which counts this member, got {min_members!r}",
+            f"min_members must be an integer from 1 to {PLANNED_MEMBERS_MAX}, which counts this "
+            f"member, got {min_members!r}",
             code=ErrorCode.INVALID_VALUE,
             subject="min_members",
         )

@@ -183,7 +183,7 @@ class Exchange:
         terms = self._port.terms
         if (result := self._rounds.step(terms)) is None:
             return False
-        if result.codes:
+        if result.codes and not result.poll:
             self._published = EntryRange(self._model.log, result.first, result.codes)
         result = replace(result, seconds=self._unreported_s, spent=self._budget.latest)
         self._port.publish(Publish(terms, result))

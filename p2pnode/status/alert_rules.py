@@ -12,14 +12,13 @@ from pathlib import Path
 
 from p2pnode.config.config import command
 from p2pnode.config.public_network import BLOCKED_HINT, HOLE_PUNCH_HINTS
-from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
 from p2pnode.config.units import format_size
 from p2pnode.errors import redact, split_hints, with_hints
 from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.sparse.stride import PERSISTENT_DROPS
 from p2pnode.protocols.wire.quoting import list_names, quote
 from p2pnode.status.alerts import Alert, AlertCode, Severity
-from p2pnode.status.holdup import HoldupCause
+from p2pnode.status.holdup import HoldupCause, format_duration
 from p2pnode.status.link_failures import ADDRESS_HINTS, LinkFailure, describe_refusal
 from p2pnode.status.network import JoinStatus, NatMapping, NatStatus, ReachabilityState, UpnpState
 from p2pnode.status.node import (
@@ -43,6 +42,8 @@ JOINING_GRACE_S = 15.0
 CONFLICT_GRACE_S = 120.0
 LABELS_SHOWN = 3
 PLAN_RATIO_MAX = 3  # With 1:4, equal steps gained five points. Not tuned.
+SENDING_RATIO_MAX = 3  # Of the time for a planned run's traffic to that for its steps.
+SENDING_S_MIN = 120.0  # A shorter time is not worth a note, and may only measure the latency.
 
 _STORAGE_NAMES = {
     StoragePart.STATE: "the node's state",
@@ -86,6 +87,7 @@ def derive_alerts(status: NodeStatus) -> tuple[Alert, ...]:
         _label_alerts,
         _member_alerts,
         _plan_alerts,
+        _traffic_alerts,
         _drift_alerts,
         _absence_alerts,
         _offline_alerts,
@@ -331,6 +333,22 @@ def _plan_alerts(status: NodeStatus) -> Iterator[Alert]:
     )
 
 
+def _traffic_alerts(status: NodeStatus) -> Iterator[Alert]:
+    if status.ledger is None or not (forecast := status.ledger.forecast).steps_s:
+        return
+    if forecast.sending_s <= max(SENDING_S_MIN, SENDING_RATIO_MAX * forecast.steps_s):
+        return
+    yield _alert(
+        AlertCode.TRAFFIC_DOMINATES,
+        Severity.INFO,
+        f"this member's uplink needs about {format_duration(forecast.sending_s)} for the updates "
+        f"of this run, while its steps take only {format_duration(forecast.steps_s)}",
+        "a longer plan costs no further traffic until its steps take as long",
+        "to send less, share fewer parameters, such as an adapter's",
+        "with many members, leave out steps: from 32 on, an open-ended run's traffic is constant",
+    )
+
+
 def _drift_alerts(status: NodeStatus) -> Iterator[Alert]:
     """This is no warning, because small IID data sets also differ once they are memorized."""
     if status.drift not in _DRIFT_OBSTACLES:
@@ -416,13 +434,6 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             f"a peer computed different parameters from the same ledger ({ledger.diverged}×)",
             "test the memory of both machines (the log names the peer)",
             "if that is sound, report this",
-        )
-    if status.mode == "sparse" and ledger.participants > SPARSE_AUTHORS_MAX:
-        yield _alert(
-            AlertCode.SWARM_OUTGROWN,
-            Severity.INFO,
-            "with this many members, `modest` mode may use less bandwidth",
-            "to switch, export the model and create a new swarm in that mode",
         )
 
 

@@ -47,6 +47,7 @@ class AlertCode(StrEnum):
     MEMBER_ABSENT = "member-absent"
     LABELS_DIFFER = "labels-differ"
     UNEQUAL_PLANS = "unequal-plans"
+    TRAFFIC_DOMINATES = "traffic-dominates"
     DRIFT_UNCORRECTED = "drift-uncorrected"
     MODEL_DIFFERS = "model-differs"
     HARMFUL_PEER = "harmful-peer"
@@ -59,7 +60,6 @@ class AlertCode(StrEnum):
     CHECKPOINT_ON_PROBATION = "checkpoint-on-probation"
     CHECKPOINT_SOURCE_DISTRUSTED = "checkpoint-source-distrusted"
     STATE_DIVERGED = "state-diverged"
-    SWARM_OUTGROWN = "swarm-outgrown"
 
     # Connectivity
     DUPLICATE_IDENTITY = "duplicate-identity"

@@ -24,7 +24,15 @@ DIRECTORY = "checkpoints"
 KEPT = 2  # The second is the fallback if the newest is damaged.
 _SUFFIX = ".safetensors"
 _NOTE = ".note"
-_EXPORTED_METADATA = (PARTIAL_KEY, WRAPPED_KEY, "run", "members", "digest", SERVED_MODEL_KEY)
+_EXPORTED_METADATA = (
+    PARTIAL_KEY,
+    WRAPPED_KEY,
+    "run",
+    "members",
+    "aggregated",
+    "digest",
+    SERVED_MODEL_KEY,
+)
 _DIGITS = 8
 
 

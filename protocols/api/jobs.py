@@ -251,6 +251,8 @@ class StepsTaken:
         may_freeze: False if drift would not be corrected after the freeze, as in a GAN.
         is_last: True if training has ended, and nothing is left to publish.
         class_means: At the end of a window.
+        poll: The `Aggregated.poll` that `codes` answers, or 0. If so, they are a whole update, and
+            are neither in the sum nor in the log.
     """
 
     first: int
@@ -271,6 +273,38 @@ class StepsTaken:
     may_freeze: bool = True
     is_last: bool = False
     class_means: ClassMeans | None = None
+    poll: int = 0
+
+
+UNKNOWN_SAMPLES = 1024  # A header states this number exactly.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Aggregated:
+    """Stands for the members' headers while their updates are added up in the network.
+
+    See `protocols.aggregation`. Fields that `UpdateHeader` has too are means, or 0 if unknown.
+
+    Attributes:
+        poll: Rises whenever the node wants an update.
+        members: The number of members that contribute, including this one.
+        samples: Those of all of them.
+        votes: True if any of them votes to correct drift.
+    """
+
+    poll: int = 0
+    members: int = 0
+    samples: int = 0
+    steps: int = 0
+    total_steps: int = 0
+    gradient_scale: float = 0.0
+    stride: float = 0.0
+    votes: bool = False
+
+    @property
+    def usual_samples(self) -> int:
+        """What a member states if it does not know its number of samples."""
+        return round(self.samples / max(1, self.members)) or UNKNOWN_SAMPLES
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,6 +326,7 @@ class Terms:
         is_on_hold: True while the node works on the sum. Even a required fragment waits for that.
         accepted_changes: The number of `AcceptChange` events since the node's start.
         label_check: Whether to summarize classes, and whether to drop rounds because of them.
+        aggregated: If set, updates go to the node when it asks for them, and not into the log.
     """
 
     first: int
@@ -310,6 +345,7 @@ class Terms:
     is_on_hold: bool = False
     accepted_changes: int = 0
     label_check: LabelCheck = LabelCheck.OFF
+    aggregated: Aggregated | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ Two histories *conflict* if either of these holds:
 The node whose history has less *weight* then adopts the other's checkpoint, so a connected swarm
 ends up with one history. Only entries that the other side lacks have weight. It is the product of
 two amounts of work: the busiest author's, and all other authors'. A machine that was left running
-therefore does not outweigh several members.
+therefore does not outweigh several members. An aggregator's entries count for all of its members.
 
 A version vector lists only the recent logs of either node. All others are compared in bulk, through
 the digest, and weigh as one author. Vectors are not signed. A false vector can cause useless
@@ -73,16 +73,20 @@ class HistoryDifference:
     is_reachable: bool
     loses_tie: bool
 
-    def should_yield(self, unit: int, *, handicap: int = 0) -> bool:
+    def should_yield(
+        self, unit: int, *, handicap: int = 0, members: int = 0, peer_members: int = 0
+    ) -> bool:
         """Return True if this node is the one to adopt a checkpoint in a conflict.
 
         Args:
             unit: This many entries are added to both factors of a weight.
             handicap: This many of this node's entries are left out.
+            members: Those behind each update of this node's aggregator, if it has one.
+            peer_members: Likewise for the peer.
         """
         counted = max(0.0, 1 - handicap / max(1, self.ahead.total()))
-        own = _weight(self.ahead, unit, counted=counted)
-        peer = _weight(self.behind, unit, counted=1.0)
+        own = _weight(self.ahead, unit, members, counted=counted)
+        peer = _weight(self.behind, unit, peer_members, counted=1.0)
         return self.loses_tie if own == peer else own < peer
 
     def is_too_large(
@@ -150,9 +154,9 @@ def compare_histories(
     )
 
 
-def _weight(entries: Counter[bytes], unit: int, *, counted: float) -> float:
+def _weight(entries: Counter[bytes], unit: int, members: int, *, counted: float) -> float:
     busiest = max(entries.values(), default=0)
-    others = entries.total() - busiest
+    others = entries.total() - busiest + max(0, members - 1) * busiest
     return (unit + counted * busiest) * (unit + counted * others)
 
 

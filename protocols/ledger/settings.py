@@ -154,6 +154,7 @@ class SparseSettings:
         cycle_s: Minimum time between the starts of two rounds.
         is_loop: True if a training loop takes the steps. It gets `TermsChanged` in place of jobs.
         on_data_change: With "accept", dropping many rounds in a row counts as an `AcceptChange`.
+        known_members: The size of a swarm that has no roster, if it is known, as in a simulation.
     """
 
     mode: ClassVar[str] = "sparse"
@@ -165,6 +166,7 @@ class SparseSettings:
     cycle_s: float = 0.0
     is_loop: bool = False
     on_data_change: str = "ask"
+    known_members: int = 0
 
     @property
     def entries_per_round(self) -> int:

@@ -70,6 +70,7 @@ class AntiEntropy:
 
     Attributes:
         diverged: How often a peer reported a different sum for the same ledger.
+        members: See `VectorTotals`.
     """
 
     def __init__(
@@ -95,6 +96,7 @@ class AntiEntropy:
         self._is_behind = False
         self._interval_s = 0.0
         self.diverged = 0
+        self.members = 0
 
     # Timers
 
@@ -220,7 +222,7 @@ class AntiEntropy:
             *self._idle_logs(state),
             *filter(None, map(ledger.find, tags)),
         }
-        totals = VectorTotals(rows=len(logs), entries=ledger.entries, digest=ledger.digest)
+        totals = VectorTotals(len(logs), ledger.entries, ledger.digest, self.members)
         rows = [
             replace(log.row, base=log.count) if log.tag in state.forked else log.row for log in logs
         ]
@@ -257,6 +259,7 @@ class AntiEntropy:
         turn: Turn,
     ) -> None:
         """Answer a complete version vector."""
+        state.members = totals.members
         difference = compare_histories(
             self._ledger,
             rows.values(),
@@ -317,8 +320,12 @@ class AntiEntropy:
     def _record_conflict(
         self, state: PeerLedgerState, difference: HistoryDifference, now: float
     ) -> None:
-        handicap = self._handicap(state)
-        should_yield = difference.should_yield(self._settings.weight_unit, handicap=handicap)
+        should_yield = difference.should_yield(
+            self._settings.weight_unit,
+            handicap=self._handicap(state),
+            members=self.members,
+            peer_members=state.members,
+        )
         if state.conflict is None and should_yield:
             for other in self._peer_states.values():
                 if other.is_compared:  # It may have what is missing, which saves a checkpoint.

@@ -80,6 +80,11 @@ class Broadcast:
         tag = self._ledger.tag(self._ledger.own_log)
         remember(state.eager, tag, None, self._limits.ledger_logs_max)
 
+    def push_new_log(self, state: PeerLedgerState, log: LogId) -> None:
+        """Subscribe a peer to a log, unless that has entries and so has a tree already."""
+        if not self._ledger.count(log):
+            remember(state.eager, self._ledger.tag(log), None, self._limits.ledger_logs_max)
+
     def push_own_log_to_all(self) -> None:
         """Subscribe all peers to this node's current log."""
         for state in self._peer_states.values():

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from enum import IntEnum
 from typing import Annotated, NamedTuple, Self
 
@@ -39,7 +39,7 @@ BATCHES_HEADER_BYTES = HEADER_BYTES + 1  # Version, type and `BatchesKind`.
 
 _ROW = struct.Struct(f">{TAG_BYTES}s6s6s16s")
 _BATCH = struct.Struct(f">{LOG_ID_BYTES}s6sHHB")
-_TOTALS = struct.Struct(">IQ16s")
+_TOTALS = struct.Struct(">IQ16sH")
 _HAS_TOTALS = 8  # A flag beside the `VectorKind`.
 
 ROW_BYTES = _ROW.size
@@ -88,11 +88,15 @@ class VectorKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class VectorTotals:
-    """Ends a complete version vector: its number of rows, and the ledger's entries and digest."""
+    """Ends a complete version vector: its number of rows, and the ledger's entries and digest.
+
+    `members` is the number of members behind each update of an aggregator, or else 0.
+    """
 
     rows: int
     entries: int
     digest: bytes
+    members: int = 0
 
 
 @message(17)
@@ -114,7 +118,7 @@ class VersionVector(Message):
             yield bytes([self.kind])
         else:
             yield bytes([self.kind | _HAS_TOTALS])
-            yield _TOTALS.pack(self.totals.rows, self.totals.entries, self.totals.digest)
+            yield _TOTALS.pack(*astuple(self.totals))
         for row in self.rows:
             yield _ROW.pack(row.tag, row.base.to_bytes(6), row.count.to_bytes(6), row.head)
 

@@ -202,6 +202,7 @@ class PeerLedgerState:
         # Anti-entropy.
         self.is_compared = False  # True once the histories are known to be mergeable.
         self.conflict: HistoryConflict | None = None
+        self.members = 0  # As in its last `VectorTotals`.
         self.compare_at = now + COMPARE_RETRY_S  # The next comparison, regardless of summaries.
         self._compare_retry_s = COMPARE_RETRY_S
         self.may_offer = False  # Each request for a checkpoint allows one offer.

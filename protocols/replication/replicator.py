@@ -259,6 +259,8 @@ class Replicator:
 
     def _on_history_replaced(self, event: HistoryReplaced, now: float) -> None:
         self.checkpoints.forget_requests()
+        if event.source in self.peer_states:
+            self.anti_entropy.members = self.peer_states[event.source].members
         for peer, state in self.peer_states.items():
             state.on_history_replaced(now, is_source=peer == event.source)
         self._events.append(event)

@@ -33,6 +33,7 @@ from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits, remember
 
 OVERHEAD_FACTOR = 2  # Requests, duplicates and membership use half of a link of 8 kbit/s.
+AGGREGATED_UPDATES = 4  # That a member sends or receives in a round of in-network aggregation.
 # One member can make rounds last `silence_s_max`, or this multiple of the time in which an update
 # reaches half of the neighbors. Not tuned.
 SLOWDOWN_MAX = 16
@@ -187,6 +188,14 @@ class Delivery:
         bound_s = max(self._limits.silence_s_max, SLOWDOWN_MAX * self._half_interval_s)
         usual_s = median_low(neighbors or [0.0])
         self.interval_s = max(self.limit_interval_s, usual_s, min(longest_s, bound_s))
+
+    def choose_aggregated_intervals(self, allowed_bytes_per_s: float) -> None:
+        """Like `choose_intervals`, while updates are added up in the network."""
+        neighbors = [state.interval_s for state in self._peer_states.values()]
+        round_bytes = OVERHEAD_FACTOR * AGGREGATED_UPDATES * self.update_bytes if neighbors else 0
+        self.limit_interval_s = _rounded(round_bytes / max(1.0, allowed_bytes_per_s))
+        self.stated_interval_s = self.limit_interval_s
+        self.interval_s = max(self.limit_interval_s, median_low(neighbors or [0.0]))
 
     @property
     def ready_at(self) -> float:

@@ -6,7 +6,8 @@ The shared model is a function of the set of entries. An entry takes this path:
 2. `Replicator` signs them, and brings them to every node's `Ledger`.
 3. `SumJobs` has each node's trainer add them to its sum.
 
-This module passes events between the three.
+This module passes events between the three. In a large swarm, `Aggregation` comes between the first
+two.
 
 Source: Zelikman et al. 2023, "Just One Byte (per gradient)", arXiv 2306.10015.
 """
@@ -16,6 +17,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import get_args
 
+from p2pnode.protocols.aggregation.member import Aggregation
+from p2pnode.protocols.aggregation.messages import Part, SignedPoll
 from p2pnode.protocols.api.events import (
     Adopted,
     Applied,
@@ -33,7 +36,12 @@ from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.ledger.ledger import Ledger
-from p2pnode.protocols.ledger.settings import LedgerSettings, adapt_limits, entry_code
+from p2pnode.protocols.ledger.settings import (
+    LedgerSettings,
+    SparseSettings,
+    adapt_limits,
+    entry_code,
+)
 from p2pnode.protocols.replication.events import BatchAdded, HistoryReplaced
 from p2pnode.protocols.replication.messages import LedgerMessage, SignedBatches
 from p2pnode.protocols.replication.replicator import Replicator
@@ -59,7 +67,7 @@ class LedgerMode(LearningMode):
         ValueError: The settings name an unknown code, or the saved ledger is inconsistent.
     """
 
-    messages: frozenset[type] = frozenset({*get_args(LedgerMessage), Pong})
+    messages: frozenset[type] = frozenset({*get_args(LedgerMessage), Pong, SignedPoll, Part})
     # `Replicator` applies its own rate limit, which exempts batches that this node requested.
     self_limited: frozenset[type] = frozenset({SignedBatches})
     events: frozenset[type] = frozenset(get_args(LedgerEvent))
@@ -100,6 +108,11 @@ class LedgerMode(LearningMode):
         self.jobs = SumJobs(
             self.replicator, self.rounds, limits, entry_bytes=code.entry_bytes, now=now
         )
+        self.aggregation: Aggregation | None = None
+        if isinstance(code, SparseCode) and isinstance(settings, SparseSettings):
+            self.aggregation = Aggregation(
+                code, self.replicator, self.rounds, context, known_members=settings.known_members
+            )
         self._catch_up_goal = CatchUpGoal(self.replicator)
         self._has_lost_peer = False  # Since the last `_advance`. That may change the terms.
 
@@ -113,7 +126,10 @@ class LedgerMode(LearningMode):
                 if event.codes:
                     replicator.broadcast.delegate(self._context.model.routes, turn)
                 self.jobs.on_trained(event, turn.now)
-                replicator.publisher.append(event.codes, turn.now)
+                if self.aggregation is not None:
+                    self.aggregation.on_trained(event)
+                if not event.poll:
+                    replicator.publisher.append(event.codes, turn.now)
                 if event.verdict is not None:
                     self.rounds.on_verdict(event.verdict, turn)
             case Applied(verdict):
@@ -166,6 +182,9 @@ class LedgerMode(LearningMode):
         """
         try:
             self.replicator.on_message(link, message, turn)
+            state = self.replicator.peer_states.get(link.peer)
+            if isinstance(message, SignedPoll | Part) and self.aggregation and state:
+                self.aggregation.on_message(state, message, turn)
         finally:
             self._advance(turn)
 
@@ -182,7 +201,8 @@ class LedgerMode(LearningMode):
         """The time at which `tick` next has work to do."""
         if self.rounds.is_outdated or self._has_lost_peer:
             return self._now
-        return min(self.jobs.deadline, self.replicator.deadline, self.rounds.deadline)
+        deadline = min(self.jobs.deadline, self.replicator.deadline, self.rounds.deadline)
+        return min(deadline, self.aggregation.deadline) if self.aggregation else deadline
 
     def _is_idle(self) -> bool:
         return self.rounds.is_paused or self.rounds.is_finishing
@@ -196,6 +216,8 @@ class LedgerMode(LearningMode):
         self._has_lost_peer = False
         self._pass_on_events(turn.now)
         rounds.follow_model(turn.now, is_training=self.jobs.is_training)
+        if self.aggregation is not None:
+            self.aggregation.advance(turn)
 
         replicator.advance(
             turn,
@@ -221,6 +243,8 @@ class LedgerMode(LearningMode):
                     self.jobs.on_new_entries(batch.log)
                 case HistoryReplaced(vector):
                     self.jobs.reset(vector)
+                    if self.aggregation is not None:
+                        self.aggregation.on_history_replaced()
             self.rounds.on_replication_event(event, now)
 
     # Status
@@ -266,6 +290,8 @@ class LedgerMode(LearningMode):
             for log, count in ledger.counts().items()
             if author_of(log) != self._context.identity.peer
         )
+        aggregation = self.aggregation.status() if self.aggregation else None
+        contributors = aggregation.contributors if aggregation else 0
         has_fingerprint = any(jobs.fingerprinted)
         return LedgerStatus(
             ledger=ledger.digest.hex(),
@@ -283,6 +309,7 @@ class LedgerMode(LearningMode):
             rounds=rounds.count,
             interval_s=rounds.delivery.interval_s if rounds.delivery else 0.0,
             planned_bytes=rounds.planned_bytes,
+            forecast=rounds.forecast,
             held_back=rounds.hold_reason,
             paused=not rounds.is_swarm_training,
             settled=self.settled,
@@ -290,7 +317,8 @@ class LedgerMode(LearningMode):
             diverged=replicator.anti_entropy.diverged,
             compacted_entries=ledger.entries - ledger.uncompacted_entries,
             compactions=ledger.compactions,
-            participants=rounds.participants.count(self._now),
+            participants=contributors or rounds.participants.count(self._now),
+            aggregation=aggregation,
             conflicts=tuple(
                 Conflict(
                     peer_id=peer_text(peer),

@@ -6,7 +6,8 @@ The trainer decides when a fragment is due; see `sparse.sync_interval`. It may p
 * `throttle` blocks it or withholds its updates, or the check of its setup is open;
 * its privacy budget is spent, or it has published its last update.
 
-Otherwise `delivery` tells when the links are ready, and `schedule` when an update may begin.
+Otherwise `delivery` tells when the links are ready, and `schedule` when an update may begin. In a
+large swarm, `protocols.aggregation` asks for each update instead.
 
 A training loop steps by itself, and gets the terms whenever they change. A task gets them with each
 request for a few steps, at `Rounds.next_at`.
@@ -28,7 +29,14 @@ from p2pnode.protocols.api.events import (
     PauseReason,
     RolledBack,
 )
-from p2pnode.protocols.api.jobs import PooledStatistics, StepsTaken, TakeSteps, Terms, Verdict
+from p2pnode.protocols.api.jobs import (
+    Aggregated,
+    PooledStatistics,
+    StepsTaken,
+    TakeSteps,
+    Terms,
+    Verdict,
+)
 from p2pnode.protocols.api.model_state import OPEN_ENDED, SetupCheck
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
@@ -36,21 +44,26 @@ from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.replication.events import BatchAdded, CutOff, PeerJoined, ReplicationEvent
 from p2pnode.protocols.replication.replicator import Replicator
 from p2pnode.protocols.rounds.delivery import Delivery
+from p2pnode.protocols.rounds.forecast import Forecast, Forecaster, updates_left
 from p2pnode.protocols.rounds.participants import Participants
 from p2pnode.protocols.rounds.schedule import RoundSchedule
 from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.protocols.rounds.throttle import Throttle
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.stride import PERSISTENT_DROPS
-from p2pnode.protocols.sparse.sync_interval import PLANNED_ROUNDS_MIN, UPDATES_MIN, open_round_steps
+from p2pnode.protocols.sparse.sync_interval import open_round_steps
 from p2pnode.protocols.waking import WakeRule
 from p2pnode.protocols.wire.entries import EntryCode
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits
+from p2pnode.protocols.wire.messages import RunKind
 
 # Peers have made the updates that arrive so soon after a pause while this node still trained. If
 # those were judged, members that pause together would serve different models. Not tuned.
 PAUSE_GRACE_ROUNDS = 2
+# Once aggregation has ended, its members count for this many rounds, until their updates arrive.
+FORMER_MEMBERS_ROUNDS = 2
+ANY_MEMBER = PeerId(b"")  # Totals don't tell which member is unsatisfied.
 
 
 class Rounds:
@@ -68,6 +81,7 @@ class Rounds:
         is_finishing: True if rounds only publish what remains, so that they need not wait.
         has_finished: True once the last update is published.
         expects_entries: True while the trainer has terms for the next position of the log.
+        owns_log: False while the trainer may have terms under which it writes to the log.
     """
 
     def __init__(
@@ -96,6 +110,7 @@ class Rounds:
         self.is_finishing = False
         self.has_finished = False
         self.expects_entries = False
+        self.owns_log = True
 
         self._replicator = replicator
         self._ledger = replicator.ledger
@@ -103,6 +118,7 @@ class Rounds:
         self._entry_bytes = code.entry_bytes
         self._model = model
         self._schedule = RoundSchedule(settings, limits, participants, now)
+        self._forecaster = Forecaster()
         self._me = context.identity.peer
         self._wake_rule = WakeRule(context)
         self._is_serving = False
@@ -118,13 +134,23 @@ class Rounds:
         self._stated: Terms | None = None  # To a loop.
         self._is_in_round = False
         self._waits_at: float | None = None  # The `steps_max` that has stopped a task.
+        self._aggregated: Aggregated | None = None
+        self._is_needed = False  # By an unsatisfied member of an aggregating swarm.
+        self._poll = 0  # The latest `Aggregated.poll`.
+        self._started_poll = 0  # The latest for which a task has had a job.
+        self._lent_at_poll = 0  # When the trainer last got the log.
+        self._former_members = (0, 0)  # Their number, and the round up to which they count.
 
     # The terms
 
     def _terms(self, now: float) -> Terms:
         self._follow_peers(now)
-        authors = 1 + len(self._peers)
+        former_members, until_round = self._former_members
+        authors = max(self.authors, former_members if self.count < until_round else 0)
         rounds = self._ledger.entries // (authors * self._settings.entries_per_round)
+        if self._aggregated is None and not self._is_withheld:
+            self.owns_log = False
+            self._lent_at_poll = self._poll
         return Terms(
             first=self._ledger.next_position,
             count=0 if self._is_withheld else self._settings.entries_per_round,
@@ -141,9 +167,14 @@ class Rounds:
             interval_s=self.delivery.stated_interval_s if self.delivery else 0.0,
             accepted_changes=self._accepted_changes,
             label_check=self._model.label_check,
+            aggregated=self._aggregated,
         )
 
     def _follow_peers(self, now: float) -> None:
+        if self.delivery is not None and self._aggregated is not None:
+            self._peers = ()
+            self.delivery.choose_aggregated_intervals(self._allowed_bytes_per_s)
+            return
         present = set(self.participants.peers(now)).difference(self.pace.absent)
         self._peers = tuple(sorted({*present, *self.pace.partners}))
         if self.delivery is not None:
@@ -153,7 +184,7 @@ class Rounds:
             self.participants.interval_s = self.delivery.interval_s
 
     def _compute_s(self, now: float) -> float:
-        if self.delivery is None:
+        if self.delivery is None or self._aggregated is not None:
             return 0.0
         return self.delivery.compute_s(now, is_planned=bool(self.pace.plan))
 
@@ -176,6 +207,7 @@ class Rounds:
 
     def on_trained(self, result: StepsTaken, now: float, job: TakeSteps | None) -> None:
         """Record what a task has done for `job`, or a loop by itself."""
+        self._forecaster.on_trained(result)
         if job is not None:
             self._waits_at = job.steps_max if result.is_waiting else None
             self.has_finished |= job.is_finishing and not (result.codes or result.is_partial)
@@ -184,7 +216,10 @@ class Rounds:
         if job is not None or result.codes or result.is_last:
             self.expects_entries = False
             self._is_in_round = result.is_partial
-        if result.codes and self.delivery is not None:
+        self.owns_log |= job is not None or result.poll > self._lent_at_poll
+        if result.poll:
+            self.participants.on_update(self._me, now)
+        elif result.codes and self.delivery is not None:
             self.delivery.on_published(result.first, len(result.codes) // self._entry_bytes, now)
         if not result.is_partial:
             self.count += 1
@@ -194,6 +229,62 @@ class Rounds:
         if drops >= PERSISTENT_DROPS and self._settings.on_data_change == "accept":
             self._accepted_changes += 1
         self.has_finished |= result.is_last
+
+    # For in-network aggregation
+
+    @property
+    def authors(self) -> int:
+        """The number of members that publish updates, including this one."""
+        return 1 + len(self._peers)
+
+    @property
+    def may_aggregate(self) -> bool:
+        """False in a planned run."""
+        return self.pace.kind is RunKind.OPEN_ENDED and not self.pace.plan
+
+    @property
+    def contributes(self) -> bool:
+        """True if the trainer takes steps, and they may be published."""
+        return not (self._is_withheld or self.is_finishing)
+
+    @property
+    def is_unsatisfied(self) -> bool:
+        """False if this node trains only because it was woken."""
+        return not self._wake_rule.is_woken
+
+    @property
+    def is_weak(self) -> bool:
+        """True if this node's traffic is limited, or its links can't keep up."""
+        return self._allowed_bytes_per_s < math.inf or self.throttle.is_behind
+
+    @property
+    def round_s_min(self) -> float:
+        """The shortest round that the settings of this node and of most neighbors allow."""
+        cycle_s = 0.0 if self._is_improving else self._settings.cycle_s
+        return max(cycle_s, self.delivery.interval_s if self.delivery else 0.0)
+
+    @property
+    def needed_interval_s(self) -> float:
+        """The shortest round that this node's limits on traffic allow."""
+        return self.delivery.limit_interval_s if self.delivery else 0.0
+
+    def wake(self, now: float) -> None:
+        """Record that some member is unsatisfied, and train for it if this node only rests."""
+        self._wake_rule.on_update(ANY_MEMBER, now)
+        self._follow_pause(now)
+
+    def follow_aggregation(self, aggregated: Aggregated | None, *, is_needed: bool) -> None:
+        """Set the terms' `aggregated`, and whether an unsatisfied member keeps the swarm awake."""
+        if aggregated is not None:
+            self._poll = aggregated.poll
+        elif self._aggregated is not None:
+            self._former_members = (self._aggregated.members, self.count + FORMER_MEMBERS_ROUNDS)
+        self._aggregated = aggregated
+        self._is_needed = is_needed
+
+    @property
+    def _is_polled(self) -> bool:
+        return self._poll > self._started_poll and self._aggregated is not None
 
     # For a training loop
 
@@ -226,7 +317,7 @@ class Rounds:
         is_ahead = self._waits_at is not None and self.pace.steps_max <= self._waits_at
         if self._settings.is_loop or not self._may_train or is_ahead:
             return math.inf
-        if self._is_in_round:
+        if self._is_in_round or self._is_polled:
             return self._now
         if self.is_finishing:
             return self._schedule.earliest_round_at
@@ -234,8 +325,9 @@ class Rounds:
 
     def start(self, now: float) -> TakeSteps:
         """Return the job for those steps."""
-        if not self._is_in_round:
+        if not self._is_in_round and not (self._is_polled and now < self._next_round_at):
             self._schedule.on_round_started(now)
+        self._started_poll = self._poll
         self.expects_entries = True
         terms = self._terms(now)
         values = {name: getattr(terms, name) for name in Terms.__match_args__}
@@ -260,9 +352,15 @@ class Rounds:
         pace = self.pace
         if self.delivery is None or not pace.plan or self.is_finishing:
             return 0
-        rounds = min(pace.plan, PLANNED_ROUNDS_MIN) * max(0.0, 1 - pace.first_step / pace.plan)
-        rounds += max(0, UPDATES_MIN - pace.plan)
-        return int(2 * rounds * len(pace.partners) * self.delivery.update_bytes)
+        updates = updates_left(pace, pace.first_step)
+        return int(2 * updates * len(pace.partners) * self.delivery.update_bytes)
+
+    @property
+    def forecast(self) -> Forecast:
+        """See `LedgerStatus`."""
+        if self.is_finishing:
+            return Forecast()
+        return self._forecaster.forecast(self.pace, self._model.copy_s)
 
     # What that depends on
 
@@ -296,7 +394,7 @@ class Rounds:
                 if self._is_resting:
                     self.participants.skip_rest(now)
                 self.participants.on_update(author, now)
-                if author != self._me:
+                if author != self._me and self._aggregated is None:
                     self._wake_rule.on_update(author, now)
                 if self.delivery is not None:
                     self.delivery.on_batch(batch)
@@ -351,7 +449,7 @@ class Rounds:
 
     def follow_links(self, turn: Turn) -> None:
         """Follow the acknowledgments and the backlog, and report this node's needs to its peers."""
-        self.throttle.update(turn.now, authors=1 + len(self._peers))
+        self.throttle.update(turn.now, authors=self.authors)
         if self.delivery is not None:
             self.delivery.update(turn)
             self._model.copy_s = self.delivery.copy_s(self._allowed_bytes_per_s)
@@ -384,6 +482,8 @@ class Rounds:
         if not self.is_paused:
             return True
         rule = self._wake_rule
+        if self._aggregated is not None:
+            return rule.pause is PauseReason.IDLE and self._is_needed and rule.serves(ANY_MEMBER)
         peers = self.participants.peers(self._now)
         return rule.pause is PauseReason.IDLE and any(map(rule.serves, peers))
 

@@ -5,6 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+from p2pnode.protocols.aggregation.status import AggregationStatus
+from p2pnode.protocols.rounds.forecast import Forecast
+
 
 class HoldReason(StrEnum):
     """Why a node is not publishing. Each value is an explanation for the user.
@@ -76,6 +79,7 @@ class LedgerStatus:
         rounds: Number of completed rounds of training.
         interval_s: The time between two updates that the members' links and data caps require.
         planned_bytes: The least that this node sends and receives for the rest of its plan.
+        forecast: How long its steps and its traffic take in a planned run.
         held_back: Why this node is not publishing, or None.
         paused: True if the node publishes nothing: it is paused, held by its loop, or idle
             like its peers.
@@ -86,6 +90,7 @@ class LedgerStatus:
         compactions: Number of compactions since the start.
         participants: Number of members that have published recently, including this node.
         publishers: The authors whose updates are arriving now.
+        aggregation: None unless the members' updates are added up in the network.
         conflicts: Peers whose history cannot be merged with this node's. One side will adopt the
             other's checkpoint.
         adoptions: Number of checkpoints that have been adopted since the start.
@@ -115,6 +120,7 @@ class LedgerStatus:
     rounds: int = 0
     interval_s: float = 0.0
     planned_bytes: int = 0
+    forecast: Forecast = Forecast()
     held_back: HoldReason | None = None
     paused: bool = False
     settled: bool = False
@@ -124,6 +130,7 @@ class LedgerStatus:
     compactions: int = 0
     participants: int = 0
     publishers: tuple[str, ...] = ()
+    aggregation: AggregationStatus | None = None
     conflicts: tuple[Conflict, ...] = ()
     adoptions: int = 0
     on_probation: tuple[str, ...] = ()

@@ -156,7 +156,10 @@ class SumJobs:
             return Apply(decode_leading(self._restored))
         self._compact(now)
         adoption = self._replicator.adoption
-        can_train = now >= self._rounds.next_at
+        # A job states the log's next position, so the trainer needs an aggregator's entries first.
+        own_log = self._ledger.own_log
+        has_own_entries = self._applied.get(own_log, 0) >= self._ledger.count(own_log)
+        can_train = now >= self._rounds.next_at and has_own_entries
         has_applied_backlog = self._backlog is not None and self._backlog <= 0
 
         if adoption.take_save():
@@ -197,7 +200,7 @@ class SumJobs:
         job = self.finish(TakeSteps) if self.is_training else None
         self._backlog = None
         self._rounds.on_trained(result, now, job)
-        if result.codes:
+        if result.codes and not result.poll:
             assert result.first == self._ledger.next_position, "the terms have stated it"
             count = len(result.codes) // self._entry_bytes
             self._applied[self._ledger.own_log] = result.first + count

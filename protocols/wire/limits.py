@@ -182,6 +182,10 @@ class Limits:
     # The shortest such interval while training is paused, so that users can see that nodes agree.
     fingerprint_paused_s: float = 1.0
 
+    # In-network aggregation
+    # An open-ended run in `sparse` mode begins it with this many members.
+    aggregation_members_min: int = 32
+
     # Ledger checkpoints
     # A node that lacks more entries than this when it meets a peer fetches a checkpoint instead.
     # `sparse` counts updates instead, and allows fewer. Not tuned.
@@ -233,6 +237,7 @@ class Limits:
 LAPTOP = Limits()
 
 # For a small board with little bandwidth: fewer peers, and one transfer at a time.
+PLANNED_MEMBERS_MAX = LAPTOP.members_max  # Each member needs the progress records of all.
 EDGE = replace(
     LAPTOP,
     active_view_max=3,

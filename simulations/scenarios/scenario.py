@@ -14,7 +14,7 @@ from p2pnode.errors import ConfigError, ErrorCode, did_you_mean, with_hints
 from p2pnode.protocols.encoding import AUTO, PLAIN
 from p2pnode.protocols.learning_mode import ModeSettings
 from p2pnode.protocols.modes import LEARNING_MODES, base_mode
-from p2pnode.protocols.wire.limits import LAPTOP, Limits
+from p2pnode.protocols.wire.limits import LAPTOP, PLANNED_MEMBERS_MAX, Limits
 from p2pnode.simulations.attacks import Attack
 from p2pnode.simulations.scenarios.groups import (
     DETAILS,
@@ -170,9 +170,8 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
 
     def mode_settings(self, code: str) -> ModeSettings:
         """Return the learning mode's settings. `code` is the name of the ledger's entry code."""
-        return mode_settings(
-            self.mode, self.values | {"code": code, "self_weight": self.self_weight or None}
-        )
+        derived = {"code": code, "self_weight": self.self_weight or None}
+        return mode_settings(self.mode, self.values | derived | {"known_members": self.nodes})
 
     def core_limits(self) -> Limits:
         """Return the default limits with this scenario's overrides."""
@@ -231,6 +230,10 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
         )
     if scenario.with_ledger and scenario.encoding not in (AUTO, PLAIN):
         yield "encoding", with_hints("the ledger modes don't send models", "leave out encoding")
+    has_records = scenario.with_ledger and scenario.is_planned and not scenario.baseline
+    if has_records and scenario.nodes > PLANNED_MEMBERS_MAX:
+        line = f"a planned run can have {PLANNED_MEMBERS_MAX} members"
+        yield "nodes", with_hints(line, "leave out steps and epochs", "lower nodes")
     if scenario.mode == "scalars" and scenario.device != "cpu":
         yield "device", with_hints("scalars mode is simulated on the CPU", "leave out device")
     if scenario.latency_ms_min > scenario.latency_ms_max:

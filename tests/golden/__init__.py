@@ -10,6 +10,8 @@ import struct
 from dataclasses import replace
 from pathlib import Path
 
+from p2pnode.protocols.aggregation.messages import Part, Poll, Stage, sign_poll
+from p2pnode.protocols.aggregation.totals import Totals
 from p2pnode.protocols.api.phases import EndReason
 from p2pnode.protocols.encoding.classes import class_hashes
 from p2pnode.protocols.modest.messages import (
@@ -188,7 +190,8 @@ def frames() -> dict[str, Message]:
         relayed = sign_offer(KEY, SCOPE, Offer(KEY.peer, 7, 8, 9, DIGEST, 10), pull=False)
         named[f"brought after {value}"] = ForwardedOffer(relayed, value)
     named["identity in use"] = IdentityInUse()
-    return named | _scalars() | _presence() | _rounds() | _members() | _other_records()
+    named |= _scalars() | _aggregation()
+    return named | _presence() | _rounds() | _members() | _other_records()
 
 
 def _other_records() -> dict[str, Message]:
@@ -413,6 +416,19 @@ def _scalars() -> dict[str, Message]:
     for value in (0, 1, 255, 256, (1 << 32) - 1, 1 << 32, last):
         named[f"ask {value}"] = BatchRequest(tuple(WantedRange(tag, value, last) for tag in tags))
     return named
+
+
+def _aggregation() -> dict[str, Message]:
+    """Every type of message of in-network aggregation."""
+    totals = Totals(40, 38, 30, 2, 7, 2400.0, 2280.0, 228.0, 2280.0, 1e6, 12.5, 60.0, 3.0, 0.5)
+    poll = Poll(log_id(KEY.peer, 3), 7, Stage.SUM, False, 2000, 1, totals.pack())
+    signed = sign_poll(KEY, SCOPE, poll, 1.5)
+    return {
+        "poll": signed,
+        "part": Part(signed.id, 32, (bytes(range(40)), bytes(12)), totals.pack()),
+        "part, and more": Part(signed.id, 0, (bytes(range(40)),), b""),
+        "part without progress": Part(signed.id, 0, (), Totals(members=1).pack()),
+    }
 
 
 def write() -> None:

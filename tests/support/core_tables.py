@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from p2pnode.protocols.aggregation.election import CLAIMS_MAX
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.gossip.mode import GossipMode
 from p2pnode.protocols.gossip.model_fetcher import HAVES_MAX
@@ -179,6 +180,21 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
     }
 
 
+def aggregation_tables(core: Core) -> dict[str, tuple[int, int]]:
+    """Return sizes and limits for in-network aggregation."""
+    mode = core.mode(LedgerMode)
+    if mode is None or mode.aggregation is None:
+        return {}
+    election = mode.aggregation._election
+    convergecast = mode.aggregation._convergecast
+    return {
+        "poll numbers": (len(election._numbers), CLAIMS_MAX),
+        "promises": (len(election._promises), CLAIMS_MAX),
+        "late parts": (len(convergecast._late), core._limits.peers_max),
+        "missed parts": (len(convergecast._missed), core._limits.peers_max),
+    }
+
+
 def modest_tables(core: Core) -> dict[str, tuple[int, int]]:
     """Return sizes and limits for MoDeST."""
     modest = core.mode(ModestMode)
@@ -215,6 +231,7 @@ def check_tables(core: Core) -> None:
         tables(core)
         | gossip_tables(core)
         | ledger_tables(core)
+        | aggregation_tables(core)
         | modest_tables(core)
         | record_tables(core)
     )

@@ -45,6 +45,7 @@ def build_frame(statuses: Mapping[Path, NodeStatus | None]) -> dict[str, Any]:
             _add_member(member, nodes)
         _add_links(peer_id, status, nodes, links)
         _add_progress(status, nodes)
+        _add_aggregator(status, nodes)
     for status in local.values():
         for member in status.members:
             for other in member.links:
@@ -148,6 +149,14 @@ def _add_progress(status: NodeStatus, nodes: _Nodes) -> None:
         if (node := nodes.get(member.id)) is not None:
             steps = max(member.taken_steps, node.get("steps", 0))
             node |= {"name": member.name, "plan": member.plan, "steps": steps}
+
+
+def _add_aggregator(status: NodeStatus, nodes: _Nodes) -> None:
+    """Mark the member that adds up the updates of a large swarm, with their number."""
+    aggregation = status.ledger and status.ledger.aggregation
+    if aggregation and (peer_id := aggregation.aggregator):
+        node = nodes.setdefault(peer_id, {"id": peer_id, "name": peer_id[-SHORT_ID_LENGTH:]})
+        node["aggregates"] = aggregation.contributors
 
 
 def _link_key(*ends: str) -> tuple[str, ...]:

@@ -58,6 +58,8 @@ class Absences:
     def record_round(self, terms: Terms, result: StepsTaken) -> None:
         """Record a round or a part of a round."""
         self._steps = result.steps
+        if terms.aggregated is not None:  # Nobody knows who contributes.
+            self._members.clear()
         publishing = set(terms.peers)
         if result.drift is Drift.CORRECTED:
             self._corrected_step = result.steps

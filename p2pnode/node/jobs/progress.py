@@ -13,6 +13,7 @@ from p2pnode.node.weights import ModelVersion
 from p2pnode.protocols.api.events import Merged, ModelTrained
 from p2pnode.protocols.api.jobs import StepsTaken
 from p2pnode.protocols.core.status import CoreStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.scores import NO_SCORES, Scores, finite_or_none, finite_scores
 from p2pnode.status.progress import contributions, members_of, run_metadata
 
@@ -119,6 +120,9 @@ class TrainingProgress:
         """Return metadata for a model file. The training process adds the steps and the schema."""
         status = self._core_status()
         record = run_metadata(self._run_id, contributions(members_of(status)))
+        ledger = status.of(LedgerStatus)
+        if ledger is not None and ledger.aggregation is not None:
+            record["aggregated"] = "true"
         return {"sequence": str(status.sequence), "age": str(status.age), **record}
 
     def set_failure(self, kind: FailureKind, reason: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.wire.limits import PLANNED_MEMBERS_MAX
 from p2pnode.storage.directory import NEW_RUN_HINT
 from p2pnode.storage.runs import FROM_CHECKPOINT_HINT, Run
 
@@ -31,6 +32,17 @@ def no_run_to_resume(step: int | str, data_dir: Path) -> ConfigError:
         "if this is a new machine, pass an invitation from a member that is still in the run",
         code=ErrorCode.NO_RUN_TO_RESUME,
         subject="resume_step",
+    )
+
+
+def too_many_members(members: int) -> ConfigError:
+    """Return the error for a plan in a swarm whose members can't all be tracked."""
+    return ConfigError(
+        f"a planned run can have {PLANNED_MEMBERS_MAX} members, and this swarm has {members}",
+        "leave out steps on all members, and end the open-ended run with `p2pnode finish`",
+        "or create a swarm for fewer members",
+        code=ErrorCode.CONFLICTING_SETTINGS,
+        subject="steps",
     )
 
 

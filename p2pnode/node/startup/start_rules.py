@@ -23,6 +23,7 @@ from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.membership.run_choice import Follow, Lead, choose_run, may_meet
 from p2pnode.protocols.membership.visits import Visitor
 from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.limits import PLANNED_MEMBERS_MAX
 from p2pnode.protocols.wire.messages import (
     FINISHED_RUNS_MAX,
     NO_ROLLBACK,
@@ -322,6 +323,9 @@ class _Start:
 
     def _decide_with(self, reported: Reported) -> Decision:
         run = self.previous
+        members = len(reported.roster.members)
+        if run is None and self._stated.plan and members > PLANNED_MEMBERS_MAX:
+            return refusals.too_many_members(members)
         if run is not None:
             successors = find_successors(run.id, reported.visitors, reported.roster)
             if successors or self._is_rolled_back(run):

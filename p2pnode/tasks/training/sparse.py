@@ -103,8 +103,10 @@ class SparseTaskLearner(SparseLearner):
         return replace(job, round_steps=max(fitting, job.round_steps or ROUND_STEPS))
 
     def _part_steps(self, job: TakeSteps) -> int:
+        worthwhile = int(PART_S_MIN / self.rounds.step_s) if self._is_timed else 0
+        if job.aggregated is not None:  # A poll waits for the end of these steps.
+            return max(PART_STEPS_MIN, min(ROUND_STEPS, worthwhile))
         if job.count and not (job.peers or job.links):
             return ROUND_STEPS
         round_steps = min(ROUND_STEPS, job.plan / PLANNED_ROUNDS or job.round_steps)
-        worthwhile = int(PART_S_MIN / self.rounds.step_s) if self._is_timed else 0
         return max(PART_STEPS_MIN, worthwhile, math.ceil(round_steps / ROUND_PARTS))

@@ -119,7 +119,10 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     AlertCode.CHECKPOINT_ON_PROBATION: ({"ledger": {"on_probation": ["bob", "eve"]}}, "eve"),
     AlertCode.CHECKPOINT_SOURCE_DISTRUSTED: ({"ledger": {"distrusted": ["eve"]}}, "eve"),
     AlertCode.STATE_DIVERGED: ({"ledger": {"diverged": 2}}, "2"),
-    AlertCode.SWARM_OUTGROWN: ({"ledger": {"participants": 1000}, "mode": "sparse"}, "modest"),
+    AlertCode.TRAFFIC_DOMINATES: (
+        {"ledger": {"forecast": {"steps_s": 60, "sending_s": 600}}},
+        "10",
+    ),
     AlertCode.DUPLICATE_IDENTITY: ({"identity_in_use_s": 42.0}, "42 s"),
     AlertCode.NOT_ADMITTED: (
         {"peers": 0, "joining": {"reach": "local", "failed": ["/ip4/192.168.1.2/tcp/4001"]}},

@@ -16,6 +16,7 @@ const COLUMNS = [
   ["Steps", (node) => count(node.steps), (node) => node.steps],
   ["Plan", (node) => (node.plan ? `${percent(node.steps / node.plan, 0)} of ${count(node.plan)}` : UNKNOWN), (node) => node.plan],
   ["Merges", (node) => (node.merges_refused ? `${count(node.merges)}, ${count(node.merges_refused)} refused` : count(node.merges)), (node) => node.merges],
+  ["Aggregates", (node) => (node.aggregates == null ? UNKNOWN : `${count(node.aggregates)} members`), (node) => node.aggregates != null],
   ["Links", (node) => node.links.label, (node) => node.links.label],
   ["Round trip", (node) => (node.links.ms == null ? UNKNOWN : `${node.links.ms.toFixed(node.links.ms < 10 ? 1 : 0)}\u202fms`), (node) => node.links.ms],
   ["Traffic", (node) => size(node.links.bytes), (node) => node.links.bytes],
