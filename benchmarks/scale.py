@@ -77,6 +77,7 @@ class Row:
 _SKEWED = Row("128 devices", {"nodes": 128}, 0.7)
 _IID = Row("128 devices with IID data", {"nodes": 128, "alpha": 0.0}, 0.7)
 _BATCHNORM = Row("64 devices with BatchNorm", _NORM, 1)
+_AWAY = Row("a fifth is away at any time", _LONG | {"on_share": 0.8, "heal_s": 15.0}, 0.6)
 _GROWTH = Row("8 devices, then 64, then 8", _LONG | {"faults": grow_and_shrink}, 0.5)
 ROWS = {
     "32": Row("32 devices", {"nodes": 32}, 0.2),
@@ -97,7 +98,8 @@ ROWS = {
         _LONG | {"partition_s": 30.0, "partition_for_s": 40.0},
         0.6,
     ),
-    "away": Row("a fifth is away at any time", _LONG | {"on_share": 0.8, "heal_s": 15.0}, 0.6),
+    "away": _AWAY,
+    "away-direct": _AWAY.direct(2),
     "growth": _GROWTH,
     "growth-direct": _GROWTH.direct(1),
 }

@@ -83,6 +83,7 @@ class Convergecast:
         self._missed.discard(peer)
         if self.wave is not None and self.wave.signed.id == signed.id:
             self.wave.awaited.discard(peer)
+            self._count_once(peer)
 
     def on_part(self, peer: PeerId, part: Part) -> None:
         """Add a frame of a part.
@@ -99,11 +100,17 @@ class Convergecast:
         if wave is not None and wave.signed.id == part.poll and peer in wave.awaited:
             wave.awaited.remove(peer)
             wave.totals += totals
+            self._count_once(peer)
         else:
             self._late = {
                 each: self._late[each] for each in self._late if each in self._peer_states
             }
             self._late[peer] = replace(totals, late=totals.members)
+
+    def _count_once(self, peer: PeerId) -> None:
+        """The members behind a peer's late answer are now counted for the open poll."""
+        if (late := self._late.get(peer)) is not None:
+            self._late[peer] = Totals(late=late.late, stepping=late.stepping, renewed=late.renewed)
 
     @property
     def deadline(self) -> float:

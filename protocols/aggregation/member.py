@@ -33,6 +33,7 @@ from p2pnode.protocols.aggregation.messages import (
 )
 from p2pnode.protocols.aggregation.status import AggregationStatus
 from p2pnode.protocols.aggregation.totals import Totals
+from p2pnode.protocols.aggregation.variates import LostVariates
 from p2pnode.protocols.api.jobs import Aggregated, StepsTaken
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
@@ -122,7 +123,9 @@ class Aggregation:
 
         self._samples = context.samples
         self._header: UpdateHeader | None = None  # Of the trainer's latest part.
-        self._has_progress = False  # Whether that has come since this member's last answer.
+        self._steps = 0  # Of its last part but one.
+        self._news = Totals()  # What its parts add since this member's last answer.
+        self._variates = LostVariates()
         self._requests = 0  # For a part of the trainer.
         self._answered = 0
         self._awaits_trainer = False
@@ -200,9 +203,13 @@ class Aggregation:
             return
         self._answered = result.poll
         self._awaits_trainer &= result.poll < self._requests
-        self._header = self._code.header(result.codes)
-        self._samples = self._header.samples
-        self._has_progress = True
+        header = self._code.header(result.codes)
+        # A poll may come just after the last, and one short round would rule the harmonic mean.
+        self._header = replace(header, steps=(header.steps + (self._steps or header.steps)) // 2)
+        self._steps = header.steps
+        self._samples = header.samples
+        renewed = header.samples if result.has_new_variate else self._news.renewed
+        self._news = Totals(stepping=not header.is_empty or self._news.stepping, renewed=renewed)
         if self._is_summing:
             self._convergecast.carry.add(0, result.codes)
 
@@ -232,6 +239,7 @@ class Aggregation:
         if poll.stage is Stage.SUM:
             self._is_summing = True
             self._totals = totals
+            self._variates.on_totals(totals)
             self._replicator.anti_entropy.members = totals.contributors
             if self._training.contributes and self._was_counted_for(poll):
                 self._awaits_trainer = self._answered == self._requests  # Else it is slow or busy.
@@ -244,6 +252,7 @@ class Aggregation:
 
     def _end(self) -> None:
         self._is_summing = self._awaits_count = False
+        self._variates.reset()
         self._aggregator = None
         self._replicator.anti_entropy.members = 0
         self._convergecast.reset()
@@ -252,7 +261,8 @@ class Aggregation:
     def _end_wave(self, wave: Wave, turn: Turn) -> None:
         convergecast = self._convergecast
         totals = convergecast.end(self._own_totals())
-        self._has_progress = self._awaits_trainer = False
+        self._news = Totals()
+        self._awaits_trainer = False
         if self._training.contributes:
             self._counted_in = wave.signed.poll
         if wave.parent is not None:
@@ -268,11 +278,11 @@ class Aggregation:
         training = self._training
         header = self._header
         totals = Totals(members=1, late=self._awaits_trainer, interval_s=self._interval_s())
-        if header is not None and (training.contributes or self._has_progress):
-            totals += Totals.stated_in(header, self._totals, has_progress=self._has_progress)
+        if header is not None and (training.contributes or self._news.stepping):
+            totals += Totals.stated_in(header, self._totals) + self._news
         if not training.contributes or (header is not None and header.is_empty):
             return totals
-        samples = self._samples or self._totals.for_trainer(0).usual_samples
+        samples = self._samples or self._totals.usual_samples
         return totals + Totals(contributors=1, unsatisfied=training.is_unsatisfied, samples=samples)
 
     def _interval_s(self) -> float:
@@ -361,8 +371,8 @@ class Aggregation:
             self._answer_if_due(turn)
 
         self._is_needed &= now < election.live_until
-        aggregated = self._totals.for_trainer(self._requests) if self._is_on else None
-        training.follow_aggregation(aggregated, is_needed=self._is_needed)
+        aggregated = self._totals.for_trainer(self._requests, self._variates.lost_weight)
+        training.follow_aggregation(aggregated if self._is_on else None, is_needed=self._is_needed)
 
     def _answer_if_due(self, turn: Turn) -> None:
         wave = self._convergecast.wave

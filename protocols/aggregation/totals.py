@@ -15,14 +15,15 @@ from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.wire.fields import malformed
 from p2pnode.protocols.wire.limits import STEPS_MAX
 
-_FORMAT = struct.Struct(">5H9f")
+_FORMAT = struct.Struct(">7H9f")
 TOTALS_BYTES = _FORMAT.size
-_COUNTS = 5
+_COUNTS = 7
 COUNT_MAX = 0xFFFF
 AMOUNT_MAX = 2.0**100
-# Means can't be medians here. So a member states at most this multiple of the last mean, and one
-# broken member hardly moves the next.
-MEAN_RATIO_MAX = 4.0
+# Medians don't add up. But if each member states at most twice the last mean, a minority can't make
+# the mean grow without bound (Huber 1964, by iteration).
+MEAN_RATIO_MAX = 2.0
+SCALE_RATIO_MAX = 4.0  # As in `outer_step`, whose shares would otherwise add up to more than 1.
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,13 +36,16 @@ class Totals:
         unsatisfied: The contributors that train for their own sake; see `waking`.
         late: The members whose answer came too late, or lacked one that they had waited for.
         votes: Those that vote to correct drift.
+        headers: Those that have made a header yet.
+        stepping: Those whose progress is in the part.
         samples: Of the contributors.
-        stepping: The samples of the members whose progress is in the part.
-        per_step: The sum of their samples divided by their steps.
-        stating: The samples of the members that have made a header yet.
-        total_steps: The sum of that header's field times their samples, like `stride`.
+        stating: The samples in the headers.
+        per_step: The sum of those samples divided by the steps of a round.
+        total_steps: The sum of that field of the headers, like `stride`.
         corrected: The samples of the members that correct drift.
-        gradient_scale: The sum of their scales times their samples.
+        renewed: The samples of those of them that have begun a new control variate since they last
+            answered.
+        gradient_scale: The sum of the corrected members' scales times their samples.
         interval_s: The longest time between two rounds that any link or data cap needs.
     """
 
@@ -50,13 +54,15 @@ class Totals:
     unsatisfied: int = 0
     late: int = 0
     votes: int = 0
+    headers: int = 0
+    stepping: int = 0
     samples: float = 0.0
-    stepping: float = 0.0
-    per_step: float = 0.0
     stating: float = 0.0
+    per_step: float = 0.0
     total_steps: float = 0.0
     stride: float = 0.0
     corrected: float = 0.0
+    renewed: float = 0.0
     gradient_scale: float = 0.0
     interval_s: float = 0.0
 
@@ -79,21 +85,21 @@ class Totals:
         return Totals(*values)
 
     @staticmethod
-    def stated_in(header: UpdateHeader, previous: Totals, *, has_progress: bool) -> Totals:
+    def stated_in(header: UpdateHeader, previous: Totals) -> Totals:
         """Return what one member's latest header adds, given the totals of the last round."""
         samples = header.samples
-        stepping = samples if has_progress and header.steps and not header.is_empty else 0
         corrected = samples if header.is_corrected else 0
         usual = previous.header
+        scale = _bounded(header.gradient_scale, SCALE_RATIO_MAX * usual.gradient_scale)
         return Totals(
             votes=header.votes,
-            stepping=stepping,
-            per_step=stepping / max(1, header.steps),
+            headers=1,
             stating=samples,
-            total_steps=samples * header.total_steps,
-            stride=samples * _bounded(header.stride, usual.stride),
+            per_step=samples / max(1, header.steps),
+            total_steps=_bounded(header.total_steps, MEAN_RATIO_MAX * usual.total_steps),
+            stride=_bounded(header.stride, MEAN_RATIO_MAX * usual.stride),
             corrected=corrected,
-            gradient_scale=corrected * _bounded(header.gradient_scale, usual.gradient_scale),
+            gradient_scale=corrected * (scale or usual.gradient_scale),
         )
 
     @property
@@ -101,19 +107,25 @@ class Totals:
         """What the members would state if they were one. Its steps are their harmonic mean."""
         return UpdateHeader(
             samples=round(min(STEPS_MAX, self.samples)),
-            steps=round(min(STEPS_MAX, _mean(self.stepping, self.per_step))),
-            total_steps=round(min(STEPS_MAX, _mean(self.total_steps, self.stating))),
+            steps=round(min(STEPS_MAX, _mean(self.stating, self.per_step))),
+            total_steps=round(min(STEPS_MAX, _mean(self.total_steps, self.headers))),
             gradient_scale=_mean(self.gradient_scale, self.corrected),
             votes=self.votes > 0,
             is_corrected=2 * self.corrected > self.stating,
-            stride=_mean(self.stride, self.stating),
+            stride=_mean(self.stride, self.headers),
         )
 
-    def for_trainer(self, poll: int) -> Aggregated:
+    @property
+    def usual_samples(self) -> int:
+        """See `Aggregated`."""
+        return self.for_trainer(0, 0.0).usual_samples
+
+    def for_trainer(self, poll: int, lost_weight: float) -> Aggregated:
         """Return the part of a trainer's terms that describes these members."""
         header = self.header
         return Aggregated(
             poll=poll,
+            lost_weight=lost_weight,
             members=self.contributors,
             samples=header.samples,
             steps=header.steps,
@@ -128,5 +140,6 @@ def _mean(total: float, weight: float) -> float:
     return min(AMOUNT_MAX, total / weight) if weight else 0.0
 
 
-def _bounded(value: float, mean: float) -> float:
-    return min(value, MEAN_RATIO_MAX * mean) if mean else value
+def _bounded(value: float, bound: float) -> float:
+    """A bound is 0 until there is a mean."""
+    return min(value, bound) if bound else value

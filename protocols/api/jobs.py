@@ -253,6 +253,7 @@ class StepsTaken:
         class_means: At the end of a window.
         poll: The `Aggregated.poll` that `codes` answers, or 0. If so, they are a whole update, and
             are neither in the sum nor in the log.
+        has_new_variate: True if that update is the first of a control variate.
     """
 
     first: int
@@ -274,6 +275,7 @@ class StepsTaken:
     is_last: bool = False
     class_means: ClassMeans | None = None
     poll: int = 0
+    has_new_variate: bool = False
 
 
 UNKNOWN_SAMPLES = 1024  # A header states this number exactly.
@@ -290,6 +292,7 @@ class Aggregated:
         members: The number of members that contribute, including this one.
         samples: Those of all of them.
         votes: True if any of them votes to correct drift.
+        lost_weight: The total weight of the control variates that were lost since the node's start.
     """
 
     poll: int = 0
@@ -300,6 +303,7 @@ class Aggregated:
     gradient_scale: float = 0.0
     stride: float = 0.0
     votes: bool = False
+    lost_weight: float = 0.0
 
     @property
     def usual_samples(self) -> int:

@@ -3,8 +3,9 @@
     python -m tests.campaign [--seeds 300] [--first 0] [--only KIND]
 
 In turn, seeds draw faults of the `links`, of unlike daemons (`members`), and of `scripts` that call
-`join`. With `--only gradients`, those scripts share their gradients. A seed takes 5 to 40 CPU
-seconds. The exit status is 1 if a seed fails.
+`join`. With `--only gradients`, those scripts share their gradients. With `--only aggregation`,
+those daemons add their updates up in the network. A seed takes 5 to 40 CPU seconds. The exit status
+is 1 if a seed fails.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ Outcome = links_trial.Outcome | members_trial.Outcome
 DRAWS = {
     "links": links_plan.draw,
     "members": members_plan.draw,
+    "aggregation": members_plan.draw_with_aggregation,
     "scripts": scripts_plan.draw,
     "gradients": scripts_plan.draw_with_gradients,
 }

@@ -192,7 +192,7 @@ class LedgerChecks:
         """Follow the sum of any node, honest or not, through a job that has just been done."""
         record = self._nodes[node]
         match job, result:
-            case TakeSteps(), StepsTaken(first, codes):
+            case TakeSteps(), StepsTaken(first, codes, poll=0):  # A part is in no log.
                 self._record_trained(node, EntryRange(job.log, first, codes))
             case Apply(), _:
                 record.forget(job.forget)

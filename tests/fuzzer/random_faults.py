@@ -38,6 +38,10 @@ LONGEST_PLANS = (12, 24, 48)  # So short that each step is a round.
 PATIENCES_S = (0.0, 8.0, 60.0, 60.0)
 PLANNED_HEAL_S = 500.0  # A member that still waits after this time counts as waiting forever.
 
+# Some of the others add their updates up in the network, from this many members on.
+AGGREGATING_SHARE = 0.4
+AGGREGATION_MEMBERS = (2, 3, 4)
+
 # Each group of keys has a probability and a function that draws its values. The ranges are from
 # the test catalog (M4, M7, M11), scaled down to runs of a minute.
 Draw = Callable[[Random, float], Values]
@@ -133,6 +137,14 @@ def draw_faults(seed: int, seconds: float, heal_s: float, mode: str = "") -> Val
     elif "islands" in values:
         values |= {"seconds": seconds + heal_s, "heal_s": 2 * heal_s}
     return values
+
+
+def draw_aggregation(seed: int) -> Values:
+    """Return the limits with which an open-ended run in `sparse` mode may aggregate, if any."""
+    randomness = World(seed).randomness("aggregation")
+    if randomness.random() >= AGGREGATING_SHARE:
+        return {}
+    return {"aggregation_members_min": randomness.choice(AGGREGATION_MEMBERS)}
 
 
 def draws_plans(seed: int) -> bool:

@@ -18,7 +18,7 @@ from p2pnode.simulations.scenarios.keys import Values
 from p2pnode.simulations.scenarios.loading import merged, parse_changes, read_file
 from tests.fuzzer.chaos import ChaosScenario, build_with_chaos
 from tests.fuzzer.checked import CheckedSimulation
-from tests.fuzzer.random_faults import draw_faults, draw_plans, draws_plans
+from tests.fuzzer.random_faults import draw_aggregation, draw_faults, draw_plans, draws_plans
 
 SWARM = Path(__file__).with_name("swarm.toml")
 REGRESSIONS = Path(__file__).with_name("regressions.toml")
@@ -60,6 +60,8 @@ def drawn_changes(seed: int, changes: Sequence[str] = (), *, plans: bool = False
         drawn.pop("seconds", None)
         drawn.pop("heal_s", None)
     limits = drawn.pop("limits", {})
+    if drawn["mode"] == "sparse" and "steps" not in drawn:
+        limits |= draw_aggregation(seed)
     drawn |= {f"limits.{name}": value for name, value in limits.items()}
     return [*(f"{key}={json.dumps(value)}" for key, value in drawn.items()), *changes]
 

@@ -420,7 +420,7 @@ def _scalars() -> dict[str, Message]:
 
 def _aggregation() -> dict[str, Message]:
     """Every type of message of in-network aggregation."""
-    totals = Totals(40, 38, 30, 2, 7, 2400.0, 2280.0, 228.0, 2280.0, 1e6, 12.5, 60.0, 3.0, 0.5)
+    totals = Totals(40, 38, 30, 2, 7, 38, 37, 2400.0, 2280.0, 228.0, 1e6, 12.5, 60.0, 0.0, 3.0, 0.5)
     poll = Poll(log_id(KEY.peer, 3), 7, Stage.SUM, False, 2000, 1, totals.pack())
     signed = sign_poll(KEY, SCOPE, poll, 1.5)
     return {

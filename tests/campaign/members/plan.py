@@ -12,6 +12,7 @@ WORKLOAD_SEEDS = 3  # Few, so that many plans share a run without faults.
 FAULT_START_S = (10, 40)
 SETTLED_S = 50  # Until then, a member may be in its first ten rounds, which always pass.
 FAULT_S = (3, 40)  # Some are shorter than the patience, and some are longer.
+AGGREGATION_MEMBERS = 3
 
 
 class Data(StrEnum):
@@ -55,6 +56,7 @@ class Workload:
     seed: int
     # Member 0 is then the fastest, and all use SGD, because Adam's strides hardly depend on data.
     has_sensor: bool = False
+    aggregates: bool = False  # From `AGGREGATION_MEMBERS` on.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,11 +93,21 @@ class Plan:
 
 def draw(seed: int) -> Plan:
     """Return the plan of a seed."""
+    return _draw(seed, (Run.PLANNED, Run.PLANNED, Run.OPEN_ENDED, Run.OPEN_ENDED, Run.DEVICES))
+
+
+def draw_with_aggregation(seed: int) -> Plan:
+    """Like `draw`, for a run without plans, whose updates are added up in the network."""
+    plan = _draw(seed, (Run.OPEN_ENDED, Run.OPEN_ENDED, Run.DEVICES))
+    return replace(plan, workload=replace(plan.workload, aggregates=True))
+
+
+def _draw(seed: int, runs: tuple[Run, ...]) -> Plan:
     rng = random.Random(seed)
     workload = Workload(
         size=rng.choice((3, 4)),
         data=rng.choice(list(Data)),
-        run=rng.choice((Run.PLANNED, Run.PLANNED, Run.OPEN_ENDED, Run.OPEN_ENDED, Run.DEVICES)),
+        run=rng.choice(runs),
         seed=rng.randrange(WORKLOAD_SEEDS),
     )
     last = workload.size - 1

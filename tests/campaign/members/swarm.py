@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 from p2pnode.node.jobs.bursts import BurstSchedule, Reading
@@ -11,11 +12,12 @@ from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.rounds.planned.status import ProgressStatus
+from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.simulations.environment.disk import SimulatedDisk
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.samples import Samples
-from tests.campaign.members.plan import PATIENCE_S, Run, Workload
+from tests.campaign.members.plan import AGGREGATION_MEMBERS, PATIENCE_S, Run, Workload
 from tests.campaign.members.workload import VALIDATION_SAMPLES, make_task, sites_of
 from tests.support.members import CPU, Member
 from tests.support.swarm import Swarm
@@ -35,7 +37,7 @@ class _SiteMember(Member):
             patience_s=PATIENCE_S,
             min_members=swarm.min_members,
         )
-        return super().make_core(progress, steps=swarm.earlier_steps[number])
+        return super().make_core(progress, steps=swarm.earlier_steps[number], limits=swarm.limits)
 
     def make_jobs(self) -> tuple[SimulatedLedgerJobs, LedgerSettings]:
         swarm = self.swarm
@@ -69,6 +71,9 @@ class MemberSwarm(Swarm):
     def __init__(self, workload: Workload) -> None:
         task_of = partial(make_task, workload)
         super().__init__(_SiteMember(task_of, seed=workload.seed) for _ in range(workload.size + 1))
+        self.limits = LAPTOP
+        if workload.aggregates:
+            self.limits = replace(LAPTOP, aggregation_members_min=AGGREGATION_MEMBERS)
         self.min_members = workload.size
         self.stalled: set[int] = set()
         self.streaming: set[int] = set()

@@ -182,6 +182,6 @@ def test_disclosure_knows_every_field_of_a_round() -> None:
     update |= {"drift"}  # It follows from noisy steps, and the core does not read it.
     update |= {"may_freeze"}  # It follows from the settings and the optimizers.
     update |= {"is_partial", "is_waiting", "is_last"}  # They follow from the terms and noisy steps.
-    update |= {"poll"}  # It repeats a number of the terms.
+    update |= {"poll", "has_new_variate"}  # They follow from the terms and noisy steps.
     update |= {"published_steps"}  # Its updates state them.
     assert names == filtered | update | {"seconds", "learning_s", "write_error"}
