@@ -17,6 +17,7 @@ from p2pnode.protocols.aggregation.messages import Stage
 from p2pnode.protocols.aggregation.totals import Totals
 
 ROUND_STEPS = 10
+STATED_ROUNDS = 2  # A member states the mean steps of this many.
 END_FRACTION = 0.75  # Of the members with which aggregation begins, so that it doesn't flap.
 END_S = 5.0  # For this long they must have been too few. Members may be starting together.
 COUNTED_POLLS = 3  # A member counts for this many, so that a lost part does not raise the shares.
@@ -61,13 +62,14 @@ class Aggregator:
         self._period_s = period_s or FIRST_PERIOD_S
         self._timely_s = FIRST_PERIOD_S  # The shortest period in which most answers arrive.
         self._stated_s = 0.0
-        self._sums = 0
+        self._sums_at = deque[float](maxlen=STATED_ROUNDS + 1)  # The latest polls that summed.
 
     def begin_round(self, now: float, *, period_s_min: float, period_s_max: float) -> float:
         """Return the period of the next poll. The lower bound has priority."""
         if self.stage is Stage.SUM:
             self._period_s = max(period_s_min, min(period_s_max, self._wanted_period_s()))
             self._stated_s = self._period_s
+            self._sums_at.append(now)
         else:
             self._stated_s = min(period_s_max, self._timely_s)
         self.poll_at = now + self._stated_s
@@ -75,15 +77,16 @@ class Aggregator:
 
     def _wanted_period_s(self) -> float:
         steps = self.totals.header.steps
-        is_telling = steps > 0 and self._sums > 1  # The first sum holds a backlog.
-        factor = ROUND_STEPS / steps if is_telling else 1.0
-        factor = max(factor, self.totals.interval_s / self._period_s)
+        wanted_s = self._period_s
+        if steps and len(self._sums_at) > STATED_ROUNDS:  # The first sum holds a backlog.
+            round_s = (self._sums_at[-1] - self._sums_at[0]) / STATED_ROUNDS
+            wanted_s = round_s * ROUND_STEPS / steps
+        factor = max(wanted_s, self.totals.interval_s) / self._period_s
         factor = min(PERIOD_CHANGE_MAX, max(1 / PERIOD_CHANGE_MAX, factor))
         return max(self._timely_s, factor * self._period_s)
 
     def end_round(self, totals: Totals, now: float, *, period_s_max: float) -> None:
         """Record the answers to a poll, and choose the stage of the next."""
-        self._sums += self.stage is Stage.SUM
         self._recent.append(totals)
         self.totals = replace(
             totals,

@@ -5,7 +5,8 @@ peers, and each returns either a part, or the same poll because it has another p
 builds a new tree, and a broken link costs at most the parts that were on it.
 
 Nobody can hold the others up. The time that a member waits shrinks with each hop, and whatever
-comes later goes with the next poll. A member that has missed one deadline is not waited for again
+comes later goes with the next poll. A child acknowledges the poll at once, so a peer that has died
+is given up long before that time. A member that has missed one deadline is not waited for again
 until it has answered. Each value goes to one parent, so none is counted twice, even if two members
 poll at once.
 """
@@ -28,6 +29,9 @@ from p2pnode.protocols.wire.identity import PeerId
 
 PASSES = 2  # Of the code in a part. Each holds what the earlier ones have left out.
 CHILD_WAIT_FACTOR = 0.9  # Leaves time to send a part.
+# A peer must react within this fraction of the wait, or within this many round trips.
+SILENT_FRACTION = 0.2
+SILENT_ROUND_TRIPS = 3
 
 
 @dataclass(slots=True, kw_only=True)
@@ -37,6 +41,7 @@ class Wave:
     Attributes:
         parent: None at the aggregator.
         awaited: The peers that have not answered yet.
+        silent: Those that have sent nothing at all. They are awaited only up to `silent_until`.
         totals: Of the answers so far.
     """
 
@@ -44,7 +49,13 @@ class Wave:
     parent: PeerId | None
     ends_at: float
     awaited: set[PeerId] = field(default_factory=set)
+    silent: set[PeerId] = field(default_factory=set)
+    silent_until: float
     totals: Totals = Totals()
+
+    def children(self) -> set[PeerId]:
+        """Return the awaited peers that have acknowledged the poll."""
+        return self.awaited - self.silent
 
 
 class Convergecast:
@@ -67,16 +78,29 @@ class Convergecast:
 
     def begin(self, signed: SignedPoll, parent: PeerId | None, wait_s: float, turn: Turn) -> None:
         """Send a new poll on. What an unanswered one has collected stays in the carry."""
-        wave = self.wave = Wave(signed=signed, parent=parent, ends_at=turn.now + wait_s)
+        silent_s = SILENT_FRACTION * wait_s
+        awaited = set()
         self.parent = parent
+        if parent is not None:
+            turn.send(parent, Part(signed.id, 0, (), b""))
         self.carry.shift_max = signed.poll.shift_max
         for peer, state in self._peer_states.items():
             if peer == parent or not state.is_compared:
                 continue
-            child_wait_s = CHILD_WAIT_FACTOR * wait_s - (state.link.round_trip_s or 0.0)
+            round_trip_s = state.link.round_trip_s or state.window.round_trip_s
+            child_wait_s = CHILD_WAIT_FACTOR * wait_s - round_trip_s
             turn.send(peer, replace(signed, wait_ms=round(1000 * max(0.0, child_wait_s))))
             if peer not in self._missed:
-                wave.awaited.add(peer)
+                awaited.add(peer)
+                silent_s = max(silent_s, SILENT_ROUND_TRIPS * round_trip_s or wait_s)
+        self.wave = Wave(
+            signed=signed,
+            parent=parent,
+            ends_at=turn.now + wait_s,
+            awaited=awaited,
+            silent=set(awaited),
+            silent_until=turn.now + silent_s,
+        )
 
     def on_echo(self, peer: PeerId, signed: SignedPoll) -> None:
         """Record that a peer has a poll which this member has too, and so is not its child."""
@@ -93,10 +117,12 @@ class Convergecast:
         """
         totals = Totals.unpack(part.totals) if part.totals else None
         self.carry.add(part.first, _unpack_entries(self._code, part))
+        wave = self.wave
+        if wave is not None:
+            wave.silent.discard(peer)
         if totals is None:
             return
         self._missed.discard(peer)
-        wave = self.wave
         if wave is not None and wave.signed.id == part.poll and peer in wave.awaited:
             wave.awaited.remove(peer)
             wave.totals += totals
@@ -113,20 +139,20 @@ class Convergecast:
             self._late[peer] = Totals(late=late.late, stepping=late.stepping, renewed=late.renewed)
 
     @property
-    def deadline(self) -> float:
-        """When the open poll must be answered."""
-        return math.inf if self.wave is None else self.wave.ends_at
-
-    @property
-    def awaits_peers(self) -> bool:
-        """True if the open poll lacks the answer of a peer that is still connected."""
-        return self.wave is not None and not self.wave.awaited.isdisjoint(self._peer_states)
+    def awaits_peers_until(self) -> float:
+        """When the open poll stops waiting for the peers that are still connected."""
+        wave = self.wave
+        if wave is None or wave.awaited.isdisjoint(self._peer_states):
+            return -math.inf
+        if wave.children().isdisjoint(self._peer_states):
+            return min(wave.silent_until, wave.ends_at)
+        return wave.ends_at
 
     def end(self, own: Totals) -> Totals:
         """Close the open poll, and return the totals of this member's subtree."""
         assert self.wave is not None, "the caller has checked this"
         totals = sum(self._late.values(), self.wave.totals + own)
-        if self.awaits_peers and not own.late:
+        if not (own.late or self.wave.children().isdisjoint(self._peer_states)):
             totals += Totals(late=1)
         self._missed = (self._missed | self.wave.awaited) & self._peer_states.keys()
         self._late.clear()

@@ -376,15 +376,21 @@ class Aggregation:
 
     def _answer_if_due(self, turn: Turn) -> None:
         wave = self._convergecast.wave
-        is_waiting = self._awaits_trainer or self._convergecast.awaits_peers
-        if wave is not None and (turn.now >= wave.ends_at or not is_waiting):
+        if wave is not None and turn.now >= self._answer_at:
             self._end_wave(wave, turn)
+
+    @property
+    def _answer_at(self) -> float:
+        wave = self._convergecast.wave
+        if wave is None:
+            return math.inf
+        return wave.ends_at if self._awaits_trainer else self._convergecast.awaits_peers_until
 
     @property
     def deadline(self) -> float:
         """The time at which `advance` next has work to do, unless an event comes first."""
         return min(
-            self._convergecast.deadline,
+            max(self._now, self._answer_at),
             self._election.claim_at,
             self._election.live_until if self._is_needed else math.inf,
             math.inf if self._aggregator is None else self._aggregator.poll_at,

@@ -90,6 +90,8 @@ def sign_poll(identity: Identity, scope: bytes, poll: Poll, wait_s: float) -> Si
 class Part(Message):
     """One frame of the answer to a poll: the sum of the updates of a subtree.
 
+    The first frame is empty, and only acknowledges the poll.
+
     Attributes:
         poll: The `SignedPoll.id`.
         first: The slice of the first entry.
