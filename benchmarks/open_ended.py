@@ -1,6 +1,6 @@
 """Does a slow link or a data cap cost an open-ended run its model?
 
-Daemons train at a constant rate in the faithful simulator, most of them in a ring. Member 0 has the
+Daemons train at a constant rate in the simulator, most of them in a ring. Member 0 has the
 slow link, in both directions, or the cap. A score is a member's mean over the last quarter of the
 run. A run fails if it exceeds the cap.
 """
@@ -123,7 +123,6 @@ def measure(case: Case, seed: int) -> Record:
         evaluate_s=1e6,
         bandwidth_mbit=case.mbit,
         topology=case.topology,
-        fidelity="faithful",
     )
     simulation = Simulation(scenario)
     downlink = Downlink(simulation)

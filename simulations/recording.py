@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from p2pnode.protocols.core.status import CoreStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
+from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.simulations.faults.schedule import partition_order
 from p2pnode.simulations.result import Document
 from p2pnode.simulations.scenarios.scenario import Scenario
@@ -96,6 +98,15 @@ def _sides(simulation: Simulation) -> dict[int, int]:
     return {index: int(index in part) for index in range(identities)}
 
 
+def _aggregates(peer: PeerId, status: CoreStatus) -> int | None:
+    """Return the number of members whose updates a node adds up, if it is the aggregator."""
+    ledger = status.of(LedgerStatus)
+    aggregation = ledger and ledger.aggregation
+    if aggregation and aggregation.aggregator == peer_text(peer):
+        return aggregation.contributors
+    return None
+
+
 def _node_frame(
     simulation: Simulation, index: int, status: CoreStatus | None, side: int | None
 ) -> Document:
@@ -110,6 +121,7 @@ def _node_frame(
         "side": side,
         "attacker": index in simulation.swarm.byzantine or None,
         "down": "away" if status is None else None,
+        "aggregates": _aggregates(simulation.nodes[index].peer, status) if status else None,
         "age": status.age or None if status else None,
         "steps": simulation.swarm.steps(simulation.nodes[index]) if status else None,
     }

@@ -160,7 +160,6 @@ class Result:
         """Return the run as one JSON document."""
         document = {each.name: getattr(self, each.name) for each in fields(self)} | {
             "virtual_seconds": self.virtual_seconds,
-            "fidelity": "fast" if self.scenario.is_fast else "faithful",
             "series": [point.document() for point in self.series],
             "ledger": self.ledger and asdict(self.ledger),
             "scenario": self.scenario.name,

@@ -26,7 +26,6 @@ from p2pnode.simulations.environment.rules import PacketRules
 from p2pnode.simulations.environment.signatures import Signatures
 from p2pnode.simulations.environment.topology import components, neighbors
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.fast_engine import run_fast
 from p2pnode.simulations.faults.nemesis import Nemesis
 from p2pnode.simulations.faults.plan import FaultPlan
 from p2pnode.simulations.faults.schedule import FaultKind, ScheduledFault, schedule
@@ -41,7 +40,7 @@ from p2pnode.simulations.result import (
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.node import Environment
 from p2pnode.simulations.swarm.swarm import SimulatedSwarm, start_times
-from p2pnode.simulations.training.distributed import ProcessPool, can_distribute, in_this_process
+from p2pnode.simulations.training.distributed import ProcessPool, can_distribute
 from p2pnode.simulations.training.learners import SWARM, Learners
 from p2pnode.simulations.training.trainers import Trainers
 from p2pnode.user_code.loading import load_function
@@ -296,7 +295,7 @@ def run(
     watch: Watcher | None = None,
     pool: ProcessPool | None = None,
 ) -> Result:
-    """Simulate a scenario at its fidelity.
+    """Simulate a scenario.
 
     Args:
         scenario: The scenario.
@@ -308,19 +307,16 @@ def run(
         ConfigError: The scenario can't be run.
     """
     assert pool is None or can_distribute(scenario), "the caller checks this"
-    if watch is not None and (scenario.is_fast or scenario.baseline):
+    if watch is not None and scenario.baseline:
         raise ConfigError(
             "the dashboard needs a simulated network",
-            "set fidelity=faithful",
+            "remove the baseline",
             code=ErrorCode.CONFLICTING_SETTINGS,
-            subject="fidelity",
+            subject="baseline",
         )
     if scenario.baseline:
         return run_baseline(scenario)
-    if scenario.is_fast:
-        result = run_fast(scenario, progress or (lambda now: None), pool or in_this_process)
-    else:
-        result = Simulation(scenario, pool).run(progress, watch)
+    result = Simulation(scenario, pool).run(progress, watch)
     if not result.series or not LEARNING_MODES[scenario.base_mode].uses_optimizer:
         return result
     initial, alone = score_alone(scenario, result.series[-1].steps)

@@ -49,7 +49,7 @@ LONG_TIMEOUT_S = 900
 
 @pytest.fixture(scope="module")
 def check_invariants() -> Iterator[None]:
-    """Apply the invariant checks to the faithful runs of `run`, `simulate` and the command."""
+    """Apply the invariant checks to the runs of `run`, `simulate` and the command."""
     from tests.fuzzer.checked import CheckedSimulation  # It imports torch.
 
     with pytest.MonkeyPatch.context() as patch:

@@ -80,7 +80,7 @@ def _scripts(seed: int, **workload: object) -> Record:
 
 def _daemons(seed: int, task: object = "digits", *, alpha: float = 0.5, **keys: object) -> Record:
     nodes = 4
-    runs = simulate(task, nodes=nodes, alpha=alpha, fidelity="faithful", seed=seed, **keys)
+    runs = simulate(task, nodes=nodes, alpha=alpha, seed=seed, **keys)
     end = runs["swarm"].series[-1]
     return {
         "accuracy": round(100 * end.accuracy_min, 4),

@@ -24,7 +24,6 @@ from statistics import fmean
 from benchmarks.common.records import Record, standard_error
 from benchmarks.simulator.process import call
 
-ENGINES = {"scale": ["fast"], "engines": ["fast", "faithful"]}
 SYSTEMS = ("sparse", "models", "flower", "gossipy")
 RIVAL_PACKAGES = {"flower": "flwr", "gossipy": "gossipy"}
 STARTUP_ROUNDS = 2
@@ -62,10 +61,7 @@ def _cases(options: argparse.Namespace) -> list[Record]:
             {"nodes": nodes, "system": system, "rounds": options.rounds}
             for nodes, system in product(options.nodes, options.systems)
         ]
-    return [
-        {"nodes": nodes, "fidelity": fidelity, "seconds": options.seconds}
-        for nodes, fidelity in product(options.nodes, ENGINES[options.command])
-    ]
+    return [{"nodes": nodes, "seconds": options.seconds} for nodes in options.nodes]
 
 
 def _print_summary(case: Record, runs: Sequence[Record]) -> None:
@@ -80,8 +76,7 @@ def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks simulator", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     for name, purpose, nodes, seeds in (
-        ("scale", "quickstart in the fast engine", [100, 1000], [1]),
-        ("engines", "quickstart in the fast and the faithful engine", [20, 100], [1, 2, 3]),
+        ("scale", "quickstart with more nodes", [100, 1000], [1]),
         ("rivals", "node steps per CPU second, against Flower and gossipy", [100], [1, 2, 3]),
     ):
         command = commands.add_parser(name, help=purpose)

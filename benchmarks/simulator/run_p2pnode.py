@@ -18,8 +18,8 @@ def quickstart(**keys: Any) -> Record:
 
 
 def sparse(**keys: Any) -> Record:
-    """Run the workload in the fast engine. Sparse mode chooses the steps per round itself."""
-    return _run_workload(mode="sparse", fidelity="fast", **keys)
+    """Run the workload. Sparse mode chooses the steps per round itself."""
+    return _run_workload(mode="sparse", **keys)
 
 
 def models(**keys: Any) -> Record:

@@ -23,9 +23,9 @@ def benchmark(*arguments: str) -> list[Record]:
 
 
 @pytest.mark.quality
-def test_prints_a_run_of_each_engine() -> None:
-    runs = benchmark("engines", "--seconds", "16")
-    assert [run["fidelity"] for run in runs] == ["fast", "faithful"]
+def test_prints_a_run_of_quickstart() -> None:
+    runs = benchmark("scale", "--seconds", "16")
+    assert len(runs) == 1
     for run in runs:
         assert run["failed_checks"] == 0
         assert run["accuracy"] > 0.5

@@ -355,6 +355,8 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
     is_evaluated = status.test_metric is not None or status.test_loss is not None
     if status.reported_metrics and is_evaluated:  # Otherwise they describe the model above.
         yield "reported", describe_metrics(status.reported_metrics)
+    if status.ledger is not None and status.ledger.aggregation is not None:
+        yield "aggregator", _format_aggregation(status, status.ledger.aggregation)
     if privacy := status.privacy:
         text = privacy.text
         if privacy.steps_max:
@@ -439,8 +441,6 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerStatus) -> Iterator[Row]:
     if status.bytes_per_gradient is not None:
         counts += f"; {number(status.bytes_per_gradient, digits=2)} bytes received for each"
     yield "entries" if status.mode == "sparse" else "gradients", counts
-    if ledger.aggregation is not None:
-        yield "aggregator", _format_aggregation(status, ledger.aggregation)
     if ledger.interval_s >= 1:
         yield "interval", f"{ledger.interval_s:,.0f} s between updates, for the slowest link or cap"
 

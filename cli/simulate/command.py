@@ -100,7 +100,7 @@ def simulate(
             metavar="[ADDRESS]",
             help=(
                 "Run on a Ray cluster, with one worker for each arm and "
-                "seed. A single run is split across workers if its mode and engine allow it."
+                "seed. A single run is split across workers if its mode allows it."
             ),
         ),
     ] = None,
@@ -112,8 +112,7 @@ def simulate(
     """Simulate a swarm on one machine.
 
     The nodes run the real protocol code and exchange real frames, over a simulated network with
-    latency and loss. Large swarms in sparse mode use a fast engine if they have no faults.
-    The exit status is 1 if a run crashes, diverges or misses its target_accuracy.
+    latency and loss. The exit status is 1 if a run crashes, diverges or misses its target_accuracy.
     """
     from p2pnode.cli.simulate.split import show_split_table
     from p2pnode.cli.simulate.table_file import check_table
@@ -148,8 +147,6 @@ def simulate(
 
     with redirect_stdout(screen.stderr):  # Keep a task's output out of the results.
         file = ScenarioFile() if scenario is None else read_file(scenario, full_size=full_size)
-        if dashboard is not None:
-            file.values.setdefault("fidelity", "faithful")
         plan = make_plan(
             file,
             parse_changes(changes or (), seed) | ({} if task is None else {"task": task}),

@@ -157,8 +157,6 @@ def _describe_duration(virtual_seconds: float, wall_seconds: float) -> str:
 def _describe_exchange(result: Result) -> Iterator[str]:
     """Yield lines that describe what the nodes exchanged, and whether they agree at the end."""
     ledger = result.ledger
-    if result.scenario.is_fast:
-        yield "fast engine: the protocols were not simulated"
     if ledger is None:
         if not result.scenario.with_ledger:
             refused = (

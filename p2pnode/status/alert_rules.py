@@ -43,7 +43,7 @@ CONFLICT_GRACE_S = 120.0
 LABELS_SHOWN = 3
 PLAN_RATIO_MAX = 3  # With 1:4, equal steps gained five points. Not tuned.
 SENDING_RATIO_MAX = 3  # Of the time for a planned run's traffic to that for its steps.
-SENDING_S_MIN = 120.0  # A shorter time is not worth a note, and may only measure the latency.
+SENDING_S_MIN = 60.0  # A shorter time is not worth a note, and may only measure the latency.
 
 _STORAGE_NAMES = {
     StoragePart.STATE: "the node's state",

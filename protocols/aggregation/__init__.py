@@ -14,6 +14,7 @@ aggregator.
 | `convergecast` | For whom does a member wait, and what does it send to its parent? |
 | `carry` | How are parts added up, and compressed again? |
 | `totals` | What do members know of each other, without each other's headers? |
+| `variates` | Have members with a control variate gone? |
 
 Sources: Chang 1982 (echo algorithms); Madden et al. 2002 (TAG); sparse incremental
 aggregation, arXiv 2407.18200; Tang et al. 2019 (DoubleSqueeze), arXiv 1905.05957.

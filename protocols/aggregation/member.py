@@ -127,6 +127,7 @@ class Aggregation:
         self._news = Totals()  # What its parts add since this member's last answer.
         self._variates = LostVariates()
         self._requests = 0  # For a part of the trainer.
+        self._is_request_valid = True
         self._answered = 0
         self._awaits_trainer = False
 
@@ -219,6 +220,8 @@ class Aggregation:
         self._election.give_up()
         self._aggregator = None
         self._counted_in = None
+        # The next part holds all that the lost history had gained, so it needs its new share.
+        self._is_request_valid = False
 
     # A round
 
@@ -244,6 +247,7 @@ class Aggregation:
             if self._training.contributes and self._was_counted_for(poll):
                 self._awaits_trainer = self._answered == self._requests  # Else it is slow or busy.
                 self._requests += 1
+                self._is_request_valid = True
 
     def _was_counted_for(self, poll: Poll) -> bool:
         counted = self._counted_in
@@ -371,7 +375,12 @@ class Aggregation:
             self._answer_if_due(turn)
 
         self._is_needed &= now < election.live_until
-        aggregated = self._totals.for_trainer(self._requests, self._variates.lost_weight)
+        aggregated = replace(
+            self._totals.for_trainer(),
+            poll=self._requests,
+            is_wanted=self._is_request_valid,
+            lost_weight=self._variates.lost_weight,
+        )
         training.follow_aggregation(aggregated if self._is_on else None, is_needed=self._is_needed)
 
     def _answer_if_due(self, turn: Turn) -> None:

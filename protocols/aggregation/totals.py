@@ -118,14 +118,12 @@ class Totals:
     @property
     def usual_samples(self) -> int:
         """See `Aggregated`."""
-        return self.for_trainer(0, 0.0).usual_samples
+        return self.for_trainer().usual_samples
 
-    def for_trainer(self, poll: int, lost_weight: float) -> Aggregated:
+    def for_trainer(self) -> Aggregated:
         """Return the part of a trainer's terms that describes these members."""
         header = self.header
         return Aggregated(
-            poll=poll,
-            lost_weight=lost_weight,
             members=self.contributors,
             samples=header.samples,
             steps=header.steps,

@@ -289,6 +289,7 @@ class Aggregated:
 
     Attributes:
         poll: Rises whenever the node wants an update.
+        is_wanted: False if it has withdrawn that request.
         members: The number of members that contribute, including this one.
         samples: Those of all of them.
         votes: True if any of them votes to correct drift.
@@ -296,6 +297,7 @@ class Aggregated:
     """
 
     poll: int = 0
+    is_wanted: bool = True
     members: int = 0
     samples: int = 0
     steps: int = 0

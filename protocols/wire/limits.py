@@ -235,9 +235,9 @@ class Limits:
 
 
 LAPTOP = Limits()
+PLANNED_MEMBERS_MAX = LAPTOP.members_max  # Each member needs the progress records of all.
 
 # For a small board with little bandwidth: fewer peers, and one transfer at a time.
-PLANNED_MEMBERS_MAX = LAPTOP.members_max  # Each member needs the progress records of all.
 EDGE = replace(
     LAPTOP,
     active_view_max=3,

@@ -77,8 +77,7 @@ def _variant(scenario: Scenario) -> Scenario:
     values = {name: getattr(scenario, name) for name in names}
     if scenario.has_method and scenario.gone:
         values |= {name: getattr(scenario, name) for name in ("gone", "gone_s", "gone_per_minute")}
-    values |= {"mode": "models", "merge": "Mean", "merge_tolerance": 0.0, "fidelity": "auto"}
-    values["encoding"] = PLAIN
+    values |= {"mode": "models", "merge": "Mean", "merge_tolerance": 0.0, "encoding": PLAIN}
     if scenario.steps and scenario.baseline == "pooled":
         values["steps"] = (round(fmean(islice(cycle(scenario.steps), scenario.nodes))),)
     if scenario.baseline != "alone" and not scenario.pretrain_steps:  # That gives one model too.

@@ -94,9 +94,7 @@ def _run(
         if can_distribute(first):
             with ray_pool(ray) as pool:
                 return [run(first, lambda now: progress(now / first.seconds), None, pool)]
-        log.warning(
-            "this run uses only one Ray worker; add seeds, or set fidelity=fast in sparse mode"
-        )
+        log.warning("this run uses only one Ray worker; add seeds or arms to use more")
     if ray is not None or (workers != 1 and len(scenarios) > 1):
         return run_all(scenarios, workers=workers if ray is None else 0, progress=progress, ray=ray)
 

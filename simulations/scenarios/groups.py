@@ -20,7 +20,6 @@ from p2pnode.tasks.partition import SPLITS
 
 Code = Any  # A built-in name, or else the user's own: an object, or its name as in `file.py:name`.
 
-FAST_NODES_MIN = 50  # The cost of a faithful `sparse` run grows with the square of its nodes.
 DEFAULT_BASELINES = ("alone", "fedavg", "pooled")
 METHODS = {  # The classes in `baselines.methods`.
     "fedavg": "FedAvg",
@@ -69,11 +68,6 @@ class RunKeys:
     evaluate_s: float = number(5.0, "Interval between evaluations.", low=0.001)
     quiet_s: float = number(0.0, "Nodes stop training this long before the end, as after `finish`.")
     target_accuracy: float = fraction(0.0, "The run fails if it ends below this mean accuracy.")
-    fidelity: str = one_of(
-        ("auto", "faithful", "fast"),
-        f"The engine. auto is fast from {FAST_NODES_MIN} nodes in sparse mode, unless a key needs "
-        "the faithful engine.",
-    )
     baseline: Code = one_of(
         ("", "alone", "pooled"),
         "Run this baseline instead of a swarm, for the plans or else seconds / step_s steps.",

@@ -18,7 +18,6 @@ from p2pnode.protocols.wire.limits import LAPTOP, PLANNED_MEMBERS_MAX, Limits
 from p2pnode.simulations.attacks import Attack
 from p2pnode.simulations.scenarios.groups import (
     DETAILS,
-    FAST_NODES_MIN,
     Faults,
     Learning,
     Machines,
@@ -56,17 +55,6 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
         self.core_limits()
 
     @property
-    def faithful_keys(self) -> list[str]:
-        """The keys whose values the fast engine cannot simulate."""
-        if self.mode != "sparse":
-            return ["mode"]
-        names = [key.name for key in fields(Faults)]
-        names += ["repair", "share_status", "topology", "bandwidth_mbit", "slowness"]
-        names += ["steps", "epochs"]
-        keys = [name for name in names if getattr(self, name) != getattr(Scenario, name)]
-        return [*keys, "limits"] if self.limits else keys
-
-    @property
     def fault_keys(self) -> list[str]:
         """The keys that inject faults."""
         harmless = (*DETAILS, "heal_s", "invited")
@@ -82,13 +70,6 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
     def is_planned(self) -> bool:
         """True if each node takes a fixed number of steps."""
         return bool(self.steps or self.epochs)
-
-    @property
-    def is_fast(self) -> bool:
-        """True if the fast engine runs this scenario."""
-        if self.fidelity != "auto":
-            return self.fidelity == "fast"
-        return self.nodes >= FAST_NODES_MIN and not self.faithful_keys
 
     @property
     def base_mode(self) -> str:
@@ -317,9 +298,4 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
                 "add an arm without faults",
                 "use only the baselines alone and pooled",
             ),
-        )
-    if scenario.is_fast and (keys := scenario.faithful_keys):
-        yield (
-            keys[0],
-            with_hints(f"fidelity=fast can't simulate this {', '.join(keys)}", "use faithful"),
         )

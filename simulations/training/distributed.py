@@ -1,4 +1,4 @@
-"""Divide the nodes of one simulation among several processes. Both engines use a `ProcessPool`."""
+"""Divide the nodes of one simulation among several processes."""
 
 from __future__ import annotations
 
@@ -32,11 +32,6 @@ class LocalProcess:
         return lambda: result
 
 
-def in_this_process(shard_class: type, count_max: int) -> list[ShardProcess]:
-    """The `ProcessPool` of a run that is not distributed."""
-    return [LocalProcess(shard_class())]
-
-
 def node_ranges(
     count: int, processes: Sequence[ShardProcess]
 ) -> Iterator[tuple[ShardProcess, range]]:
@@ -46,16 +41,6 @@ def node_ranges(
         yield process, range(count * number // parts, count * (number + 1) // parts)
 
 
-def begin_shards(processes: Sequence[ShardProcess], scenario: Scenario, count: int) -> list[Any]:
-    """Have all shards load their parts of `count` nodes concurrently, and return their results."""
-    starting = [
-        process.start("begin", scenario, nodes) for process, nodes in node_ranges(count, processes)
-    ]
-    return [wait() for wait in starting]
-
-
 def can_distribute(scenario: Scenario) -> bool:
     """Return True if the nodes of a run can be divided among processes."""
-    if scenario.is_fast:
-        return not scenario.baseline
     return not (scenario.with_ledger or scenario.attack or scenario.baseline)

@@ -293,9 +293,7 @@ class Learners:
     def _order(self, row: int) -> np.random.Generator:
         return np.random.default_rng(self._world.seed("order", self._nodes[row]))
 
-    def ledger_model(
-        self, row: int, author: PeerId, incarnation: int, *, receives_sums: bool = False
-    ) -> LedgerModel:
+    def ledger_model(self, row: int, author: PeerId, incarnation: int) -> LedgerModel:
         """Create a node's ledger model. Each incarnation draws different batches."""
         task = self._tasks[row]
         rng = np.random.default_rng(self._world.seed("probes", self._nodes[row], incarnation))
@@ -313,7 +311,6 @@ class Learners:
                 self.malicious_update(row),
                 only_averages=scenario.outer_step == AVERAGE,
                 budget=self._budgets[row],
-                receives_sums=receives_sums,
             )
         spsa = SpsaModel(model, self.scalars, swarm_digest(SWARM), log)
         return ZerothOrderModel(

@@ -1,4 +1,4 @@
-"""The training processes of the faithful engine's nodes, as their drivers see them.
+"""The training processes of simulated nodes, as their drivers see them.
 
 The drivers see models only as bytes, so the models may live in other processes. A job runs as soon
 as it starts, and the driver asks for its result when it is due. Every node therefore learns the
@@ -21,7 +21,6 @@ from p2pnode.simulations.training.distributed import (
     PendingResult,
     ProcessPool,
     ShardProcess,
-    begin_shards,
     node_ranges,
 )
 from p2pnode.simulations.training.learners import Learners
@@ -77,7 +76,12 @@ class Trainers:
             processes: Sequence[ShardProcess] = [LocalProcess(shard)]
         else:
             processes = pool(TrainerShard, count)
-            begin_shards(processes, scenario, count)
+            loading = [
+                process.start("begin", scenario, nodes)
+                for process, nodes in node_ranges(count, processes)
+            ]
+            for wait in loading:
+                wait()
         # By node: its process, and its row there.
         self._places = [
             (process, row)

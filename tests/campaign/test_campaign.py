@@ -41,6 +41,11 @@ def test_unlike_members_keep_their_model(seed: int) -> None:
     assert members.Trial(members_plan.draw(seed)).run().failures == {}
 
 
+@pytest.mark.parametrize("seed", [8, 20])
+def test_members_that_aggregate_keep_their_model(seed: int) -> None:
+    assert members.Trial(members_plan.draw_with_aggregation(seed)).run().failures == {}
+
+
 @pytest.mark.xfail(strict=True, reason="see Limitations in docs/design/core.md")
 @pytest.mark.parametrize("seed", [8024, 9111], ids=["open-ended", "planned"])
 def test_a_short_run_makes_up_for_a_member_that_misses_its_first_third(seed: int) -> None:

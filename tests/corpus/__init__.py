@@ -337,7 +337,7 @@ def _records() -> Iterator[tuple[str, bytes]]:
 def _scalars() -> Iterator[tuple[str, bytes]]:
     whole_after = {
         "vector": (3, 48),
-        "vector, last part": (3 + 28, 48),
+        "vector, last part": (3 + 30, 48),
     }  # Truncating at an item boundary gives a valid message.
     for name in (
         "standing",

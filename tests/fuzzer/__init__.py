@@ -1,1 +1,1 @@
-"""The fault fuzzer, and the invariant checks that tests apply to faithful simulations."""
+"""The fault fuzzer, and the invariant checks that tests apply to simulations."""

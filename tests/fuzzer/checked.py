@@ -1,4 +1,4 @@
-"""A faithful simulation whose result lists each violated invariant among its `failures`.
+"""A simulation whose result lists each violated invariant among its `failures`.
 
 This module connects `checks`, `ledger_checks`, `plan_checks` and `publishing_check` to the nodes,
 and adds the checks that concern a node's driver or the whole swarm:

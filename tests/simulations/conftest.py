@@ -1,4 +1,4 @@
-"""Applies the invariant checks to all faithful runs in this directory."""
+"""Applies the invariant checks to all runs in this directory."""
 
 from __future__ import annotations
 

@@ -36,12 +36,10 @@ def final_means(result: p2pnode.SimulationResult) -> dict[str, float]:
     return {row["arm"]: row["mean"] for row in result.summary}
 
 
-@pytest.mark.parametrize(
-    ("mode", "fidelity"), [("sparse", "faithful"), ("sparse", "fast"), ("models", "faithful")]
-)
-def test_weights_have_the_loss_and_accuracy_of_their_last_row(mode: str, fidelity: str) -> None:
+@pytest.mark.parametrize("mode", ["sparse", "models"])
+def test_weights_have_the_loss_and_accuracy_of_their_last_row(mode: str) -> None:
     before = torch.get_rng_state()
-    result = p2pnode.simulate(digits, **SMALL, alpha=0.3, mode=mode, fidelity=fidelity)
+    result = p2pnode.simulate(digits, **SMALL, alpha=0.3, mode=mode)
     assert torch.equal(torch.get_rng_state(), before)
 
     task = digits(p2pnode.Shard())
@@ -176,7 +174,7 @@ def test_whole_models_have_the_daemons_encoding() -> None:
 
 
 @pytest.mark.third_party
-@pytest.mark.parametrize("keys", [SMALL, SMALL | {"fidelity": "fast"}, MODELS])
+@pytest.mark.parametrize("keys", [SMALL, MODELS])
 def test_nodes_stay_within_their_privacy_budget(keys: dict[str, Any]) -> None:
     pytest.importorskip("opacus")
     private = p2pnode.Private(epsilon=2, steps=12)
@@ -253,8 +251,7 @@ def test_workers_equal_one_process_and_refuse_code_that_they_cannot_load() -> No
     assert set(multiprocessing.active_children()) <= others
 
 
-@pytest.mark.parametrize("fidelity", ["faithful", "fast"])
-def test_unseeded_split_holds_out_the_same_samples_on_all_nodes(fidelity: str) -> None:
+def test_unseeded_split_holds_out_the_same_samples_on_all_nodes() -> None:
     held_out = set()
 
     def noisy_loss(outputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
@@ -266,7 +263,7 @@ def test_unseeded_split_holds_out_the_same_samples_on_all_nodes(fidelity: str) -
         return replace(digits(shard), loss=noisy_loss)
 
     before = random.getstate()
-    first, second = (p2pnode.simulate(make_task, **SMALL, fidelity=fidelity) for _ in range(2))
+    first, second = (p2pnode.simulate(make_task, **SMALL) for _ in range(2))
     assert len(held_out) == 1
     assert first.curves == second.curves
     assert random.getstate() == before

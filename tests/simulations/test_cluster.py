@@ -118,10 +118,10 @@ def two_nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 @pytest.mark.third_party
-def test_command_divides_a_fast_sparse_run_between_two_ray_nodes(two_nodes: str) -> None:
+def test_command_divides_a_run_between_two_ray_nodes(two_nodes: str) -> None:
     import ray
 
-    changes = [*SMALL, "fidelity=fast"]
+    changes = [*SMALL, "mode=models", "quiet_s=0"]
     flags = [flag for change in changes for flag in ("--set", change)]
     arguments = ["simulate", "quickstart", *flags, "--json", "--ray", two_nodes]
     done = CliRunner().invoke(commands.application(), arguments, catch_exceptions=False)
@@ -131,7 +131,7 @@ def test_command_divides_a_fast_sparse_run_between_two_ray_nodes(two_nodes: str)
         nodes = [node["NodeID"] for node in ray.nodes()]
         actors = ray._private.state.actors().values()  # The public API needs Ray's dashboard.
     hosts = [
-        each["Address"]["NodeID"] for each in actors if each["ActorClassName"] == "SparseShard"
+        each["Address"]["NodeID"] for each in actors if each["ActorClassName"] == "TrainerShard"
     ]
     assert len(nodes) == 2
     assert sorted(hosts) == sorted(nodes)
@@ -159,7 +159,7 @@ def test_simulate_sends_a_closure_to_the_cluster(two_nodes: str) -> None:
 
     for seeds in (1, 2):  # One run is divided among actors. Several runs are one Ray task each.
         remote, local = (
-            p2pnode.simulate(make_task, nodes=4, seconds=5, fidelity="fast", seeds=seeds, ray=ray)
+            p2pnode.simulate(make_task, nodes=4, seconds=5, mode="models", seeds=seeds, ray=ray)
             for ray in (two_nodes, None)
         )
         assert remote.ok, remote.failures

@@ -73,7 +73,7 @@ def test_scalars_mode_rejects_other_devices() -> None:
 
 def final_losses(device: str) -> list[float]:
     common = {"nodes": 3, "seconds": 3.0, "step_s": 0.2, "start_s": 0.1, "device": device}
-    variants = [{"fidelity": "faithful"}, {"fidelity": "fast"}]
+    variants: list[dict[str, object]] = [{}]
     variants += [{"baseline": name, "baseline_lr_factors": 1, "local_steps": 8} for name in METHODS]
     return [run(build(common | keys)).series[-1].nodes[0].score.loss for keys in variants]
 

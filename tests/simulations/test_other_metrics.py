@@ -91,10 +91,10 @@ def test_compares_runs_with_different_metrics(tmp_path: Path) -> None:
     assert ["accuracy" in heads[0], "mean error" in heads[1]] == [True, True]
 
 
-@pytest.mark.parametrize("engine", [("mode=models",), ("mode=sparse", "fidelity=fast")])
-def test_negative_score_is_not_a_failure(engine: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("mode", ["models", "sparse"])
+def test_negative_score_is_not_a_failure(mode: str) -> None:
     parsed: dict[str, Any] = json.loads(
-        simulate("--set", f"task={SCORE}", "--json", changes=QUICK + engine)
+        simulate("--set", f"task={SCORE}", "--json", changes=(*QUICK, f"mode={mode}"))
     )
     assert (parsed["metric"], parsed["is_share"], parsed["failures"]) == ("score", False, [])
 

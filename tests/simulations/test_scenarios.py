@@ -112,6 +112,7 @@ def test_overrides_and_seed_apply_to_a_file(tmp_path: Path) -> None:
         (["battery_steps=10"], ErrorCode.UNKNOWN_NAME, "battery_steps"),
         (["mode=models", "garblers=1"], ErrorCode.CONFLICTING_SETTINGS, "mode"),
         (["bootstraps=50"], ErrorCode.CONFLICTING_SETTINGS, "bootstraps"),
+        (["nodes=257", "steps=100"], ErrorCode.CONFLICTING_SETTINGS, "nodes"),
         (["limits.shuffle=3"], ErrorCode.UNKNOWN_NAME, "limits.shuffle"),
         (["limits.shuffle_s=0"], ErrorCode.INVALID_VALUE, "limits"),
         (["limits.shuffle_s=fast"], ErrorCode.INVALID_VALUE, "limits.shuffle_s"),

@@ -36,19 +36,23 @@ def audit(event, args):
     print("code from data:", event, args, frame, file=sys.stderr, flush=True)
 """
 RUNNER = """
-import asyncio, json, logging, sys
+import asyncio, dataclasses, json, logging, sys
 from p2pnode import Config, ConfigError
+from p2pnode.config.config import PRESETS
 from p2pnode.node.daemon import run_daemon
 from p2pnode.node.trainers.supervisor import TrainerSupervisor
 logging.basicConfig(stream=sys.stderr, level=logging.INFO)
 TrainerSupervisor.program = sys.argv[2] or TrainerSupervisor.program
+settings = json.loads(sys.argv[1])
+if members := settings.pop("aggregation_members_min", 0):
+    PRESETS["laptop"] = dataclasses.replace(PRESETS["laptop"], aggregation_members_min=members)
 try:
     def ready(node):
         sys.addaudithook(audit)
         address = node.status().join
         document = {"addresses": [address], "join": node.admission.invitation or address}
         print(json.dumps(document), flush=True)
-    asyncio.run(run_daemon(Config(**json.loads(sys.argv[1])), ready))
+    asyncio.run(run_daemon(Config(**settings), ready))
 except ConfigError as error:
     sys.exit(f"p2pnode: {error}")
 """
@@ -57,7 +61,8 @@ except ConfigError as error:
 class Daemon:
     """A daemon process. Its log is beside the data directory. `python` is its interpreter.
 
-    `trainer` names a module that replaces the real training process.
+    `trainer` names a module that replaces the real training process. Beside the settings,
+    `aggregation_members_min` changes that limit.
     """
 
     def __init__(

@@ -290,8 +290,23 @@ def test_sparse_mode_counts_entries_and_shows_the_interval() -> None:
     assert re.search(r"interval +32 s", text)
     assert "in sync" not in text
     assert "measur" not in text
-    assert "modest" not in text
-    assert "modest" in text_with(2, mode="sparse", ledger={**scalars, "participants": 1000})
+    assert "aggregator" not in text
+
+
+@pytest.mark.parametrize(
+    ("aggregation", "expected"),
+    [
+        ({}, "none now"),
+        ({"aggregator": "12D3KooWabcdefgh"}, "abcdefgh, which is counting"),
+        (
+            {"aggregator": "12D3KooWabcdefgh", "members": 40, "contributors": 38, "round_s": 2.0},
+            "abcdefgh, for 38 contributing of 40 members; a round takes 2.0 s",
+        ),
+    ],
+)
+def test_shows_who_aggregates_for_how_many(aggregation: dict[str, object], expected: str) -> None:
+    text = text_with(2, mode="sparse", ledger={"aggregation": aggregation})
+    assert re.search(f"aggregator +{expected}", text)
 
 
 ACCURACY = {"metric": "accuracy", "test_metric": 0.934, "test_accuracy": 0.934}

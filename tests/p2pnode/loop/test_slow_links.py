@@ -19,6 +19,7 @@ import p2pnode
 from p2pnode.learning.files import stash
 from p2pnode.loop.planned import PlannedRun
 from p2pnode.loop.sessions.session import LoopSession
+from p2pnode.status.alerts import AlertCode
 from tests.virtual.lab import Lab, Machine, run_lab
 from tests.virtual.stalls import STALL_S_MAX, StallWatch
 
@@ -265,3 +266,24 @@ def test_a_wait_of_all_members_on_idle_links_counts_as_a_stall(tmp_path: Path) -
 def test_nobody_waits_for_the_last_record_of_a_slow_uplink(tmp_path: Path) -> None:
     study = Study(members=4, epoch_steps=5, step_s=1.0, slow_bytes_per_s=1500)
     assert not [line for line in printed(study.run(tmp_path)) if "absent" in line]
+
+
+@pytest.mark.parametrize(("update_factor", "is_noted"), [(1.0, False), (30_000.0, True)])
+def test_a_run_whose_traffic_takes_far_longer_than_its_steps_says_so_early(
+    tmp_path: Path, update_factor: float, is_noted: bool
+) -> None:
+    times = []
+    estimates: dict[int, float] = {}  # By the steps at which there is a note.
+
+    def look(model: nn.Module, swarm: p2pnode.Swarm) -> None:
+        times.append(time.monotonic())
+        status = swarm.status()
+        if status.ledger and AlertCode.TRAFFIC_DOMINATES in {each.code for each in status.alerts}:
+            estimates[swarm.steps] = status.ledger.forecast.sending_s
+
+    study = Study(epoch_steps=100, members=3, update_factor=update_factor, before_step=look)
+    lines = printed(study.run(tmp_path, seconds=300))
+    assert sum("uplink needs about" in line for line in lines) == study.members * is_noted
+    if is_noted:
+        assert min(estimates) <= 10
+        assert estimates[min(estimates)] == pytest.approx(times[-1] - times[0], rel=0.2)

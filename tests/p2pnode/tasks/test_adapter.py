@@ -172,9 +172,7 @@ def test_a_weight_that_is_also_used_directly_is_not_adapted() -> None:
     assert list(choose_bases(task, is_private=False)) == ["head"]
 
 
-@pytest.mark.parametrize(
-    "keys", [{"mode": "scalars"}, {"fidelity": "fast"}, {"baseline": "fedavg"}]
-)
+@pytest.mark.parametrize("keys", [{"mode": "scalars"}, {"mode": "sparse"}, {"baseline": "fedavg"}])
 def test_a_simulation_returns_the_original_models_weights(keys: dict[str, Any]) -> None:
     result = simulate(partial(task_of, name="reused"), nodes=2, seconds=3.0, **keys)
     [[run]] = result.runs.values()

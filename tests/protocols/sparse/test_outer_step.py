@@ -10,12 +10,19 @@ from torch import nn
 from torch.testing import assert_close
 
 from p2pnode.protocols.sparse.code import UpdateHeader
-from p2pnode.protocols.sparse.model import UNIT, Lead, Portion
+from p2pnode.protocols.sparse.model import UNIT, Lead, Portion, SparseModel
 from p2pnode.protocols.sparse.outer_step import SHARE_MIN, OuterStep
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from tests.support.learners import sparse_model_of
 
 STEPS = 30
+
+
+def peers_move(model: SparseModel, changes: torch.Tensor) -> None:
+    """Move the shared model as the peers' entries would, but without their compression."""
+    model.sums.values += (changes / UNIT).int()
+    model._add_to_local(0, changes)
+    model._record_move(0, changes)
 
 
 class Member:
@@ -72,7 +79,7 @@ def test_an_update_moves_the_local_model_ahead() -> None:
     model = Member([]).model
     portion = Portion(lead=Lead(factor=0.5, decay=0.25))
     model.publish(model.code.slices, UpdateHeader(), portion)
-    model.add_sum(torch.full_like(model.sums.values, 1 << 20).long(), {})
+    peers_move(model, torch.full_like(model.base, 1 / 16))
     model.publish(model.code.slices, UpdateHeader(), portion)
     assert_close(model.local_progress(), torch.full_like(model.base, 0.5 / 16))
     model.publish(model.code.slices, UpdateHeader(is_empty=True), portion)
@@ -125,7 +132,7 @@ def test_an_optimizers_momentum_does_not_count_as_drift(bias: int) -> None:
     votes = []
     for _ in range(100):
         velocities.lerp_(torch.randn(velocities.shape, generator=generator) / 200, 0.1)
-        model.add_sum((velocities[1] / UNIT).long(), {})
+        peers_move(model, velocities[1])
         model.local.add_(velocities[0] + bias * member.direction)
         model.measure()
         member.choose(1)
@@ -152,7 +159,7 @@ def test_fragments_that_hold_a_rounds_own_noise_do_not_count_as_drift(bias: int)
 
     votes = []
     for index in list(range(len(parts))) * 10:
-        model.add_sum((noise() / UNIT).long(), {})
+        peers_move(model, noise())
         model.local.add_(noise() + bias * member.direction)
         model.measure()
         if index:

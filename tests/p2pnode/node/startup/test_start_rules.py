@@ -26,6 +26,7 @@ from p2pnode.node.startup.start_rules import (
 from p2pnode.protocols.membership.rollback import sign_rollback
 from p2pnode.protocols.membership.run_choice import Follow
 from p2pnode.protocols.membership.visits import Visitor
+from p2pnode.protocols.wire.limits import PLANNED_MEMBERS_MAX
 from p2pnode.protocols.wire.messages import RollbackOrder, RunKind, RunNotice, RunStage
 from p2pnode.storage.runs import Run, RunEnd, RunState
 from tests.support.core import SWARM_ID, identity, roster_of
@@ -95,6 +96,18 @@ def start(
         each for each in (NO_RUN, PLAN_CHANGED, OTHER_KIND) if re.search(each, str(decision))
     )
     return refusal
+
+
+@pytest.mark.parametrize(("plan", "is_refused"), [(100, True), (0, False)])
+def test_only_an_open_ended_run_may_have_more_members_than_a_plan_can_track(
+    plan: int, is_refused: bool
+) -> None:
+    roster = roster_of(*range(1, PLANNED_MEMBERS_MAX + 1))
+    stored = Stored(data_dir=Path("data"), runs=[], run=None)
+    stated = Stated(name="", plan=plan, resume_step=0, min_members=1)
+    reported = Reported(me=identity(ME).peer, roster=roster, visitors=(FRESH,), expects_more=False)
+    decision = decide_start(stored, stated, reported)
+    assert (isinstance(decision, ConfigError) and "256 members" in str(decision)) is is_refused
 
 
 ALL = (at_zero(BOB), at_zero(CAT))

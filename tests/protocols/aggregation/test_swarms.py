@@ -1,0 +1,219 @@
+"""Members with real learners aggregate, whoever fails or lies. The threshold is lowered."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pytest
+
+from p2pnode.protocols.aggregation.election import STALL_S
+from p2pnode.protocols.aggregation.messages import Part, Poll, SignedPoll, Stage, sign_poll
+from p2pnode.protocols.aggregation.totals import Totals
+from p2pnode.protocols.api import effects as fx
+from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.wire.identity import peer_from_text
+from p2pnode.protocols.wire.limits import LAPTOP
+from tests.support.core import identity, ledger_mode, log_of
+from tests.support.meetings import regression
+from tests.support.members import learning_swarm
+from tests.support.swarm import Swarm
+
+pytestmark = pytest.mark.slow
+
+MEMBERS_MIN = 4
+SIZE = 8
+LIMITS = replace(LAPTOP, aggregation_members_min=MEMBERS_MIN, active_view_max=3)
+TAKEOVER_S = 15.0
+
+
+def new_swarm(size: int = SIZE) -> Swarm:
+    swarm = learning_swarm(partial(regression, size=size), size, limits=LIMITS)
+    swarm.poll_s = 0.1
+    return swarm
+
+
+def aggregator_of(swarm: Swarm, numbers: Iterable[int] = ()) -> int | None:
+    """Return the member that all of these follow, once it counts exactly them."""
+    statuses = [status.aggregation for status in swarm.statuses(numbers)]
+    seen = {(each.aggregator, each.members) if each else ("", 0) for each in statuses}
+    (aggregator, members), *others = seen
+    if others or not aggregator or members != len(statuses):
+        return None
+    return swarm.numbers[peer_from_text(aggregator)]
+
+
+def await_aggregator(swarm: Swarm, numbers: Iterable[int] = (), seconds: float = 60.0) -> int:
+    swarm.run_until(lambda: aggregator_of(swarm, numbers) is not None, seconds)
+    aggregator = aggregator_of(swarm, numbers)
+    assert aggregator is not None
+    return aggregator
+
+
+def publishers(swarm: Swarm, seconds: float = 5.0, at: int = 0) -> set[int]:
+    """Run, and return the members whose entries have reached one member meanwhile."""
+    before = [swarm.entries(node.number, at=at) for node in swarm.members]
+    swarm.run(seconds)
+    return {author for author, count in enumerate(before) if swarm.entries(author, at=at) > count}
+
+
+def faults(swarm: Swarm) -> list[fx.Report]:
+    return [each for node in swarm.members for each in node.reported(fx.ReportKind.PEER_FAULT)]
+
+
+def false_poll(swarm: Swarm, author: int, number: int) -> SignedPoll:
+    """Return a poll that outranks any honest one, if its author has the largest id."""
+    totals = Totals(members=SIZE, contributors=SIZE, unsatisfied=SIZE, samples=4000).pack()
+    poll = Poll(log_of(author, 1 << 40), number, Stage.SUM, False, 1000, 1, totals)
+    scope = ledger_mode(swarm[0].core)._context.scope
+    return sign_poll(identity(author), scope, poll, 0.5)
+
+
+def neighbors(swarm: Swarm, number: int) -> list[int]:
+    return [swarm.numbers[peer] for peer in ledger_mode(swarm[number].core).replicator.peer_states]
+
+
+@pytest.fixture
+def swarm() -> Swarm:
+    swarm = new_swarm()
+    swarm.start(*range(SIZE))
+    await_aggregator(swarm)
+    return swarm
+
+
+def test_only_the_aggregator_publishes_and_all_learn_one_model(swarm: Swarm) -> None:
+    assert publishers(swarm, 20.0) == {aggregator_of(swarm)}
+    assert {status.participants for status in swarm.statuses()} == {SIZE}
+    swarm.settle()
+    assert swarm[0].score() < 0.1
+    assert not faults(swarm)
+
+
+def test_it_begins_and_ends_with_the_number_of_members() -> None:
+    swarm = new_swarm()
+    swarm.start(0, 1)
+    swarm.run_until(lambda: swarm[0].status.aggregation is None and swarm[0].status.authors == 2)
+    assert publishers(swarm) == {0, 1}
+
+    swarm.start(*range(2, SIZE))
+    aggregator = await_aggregator(swarm)
+    swarm.run(2)
+    assert publishers(swarm) == {aggregator}
+
+    swarm.stop(*range(2, SIZE))
+    swarm.run_until(lambda: not any(status.aggregation for status in swarm.statuses()), 60)
+    swarm.run(2)
+    assert publishers(swarm) == {0, 1}
+    swarm.settle()
+    assert swarm[0].score() < 0.1
+
+
+@pytest.mark.parametrize("is_silent", [False, True], ids=["crash", "freeze"])
+def test_another_member_replaces_a_dead_aggregator(swarm: Swarm, is_silent: bool) -> None:
+    dead = await_aggregator(swarm)
+    (swarm.frozen.add if is_silent else swarm.stop)(dead)
+    successor = await_aggregator(swarm, seconds=TAKEOVER_S)
+    assert publishers(swarm, at=successor) == {successor}
+
+
+def test_each_side_of_a_partition_goes_on_and_they_meet_again(swarm: Swarm) -> None:
+    sides = range(MEMBERS_MIN), range(MEMBERS_MIN, SIZE)
+    swarm.partition(*sides)
+    for side in sides:
+        aggregator = await_aggregator(swarm, side)
+        swarm.run(2)
+        assert publishers(swarm, at=side[0]) == {aggregator}
+    swarm.heal()
+    await_aggregator(swarm)
+    swarm.run(20)
+    swarm.settle()
+    assert swarm[0].score() < 0.03
+    assert not faults(swarm)
+
+
+def test_members_with_a_limit_on_traffic_leave_the_role_to_the_one_without() -> None:
+    swarm = new_swarm()
+    swarm.start(*range(SIZE))
+    strong = min(range(SIZE), key=log_of)  # It would lose a tie.
+    for number in set(range(SIZE)) - {strong}:
+        swarm.post(number, ev.BandwidthAllowed(1e5))
+    assert await_aggregator(swarm) == strong
+
+
+def test_a_busy_member_does_not_hold_up_those_behind_it() -> None:
+    swarm = new_swarm()
+    for number, node in enumerate(swarm.members):  # A line.
+        node.options["neighbors"] = [each for each in (number - 1, number + 1) if 0 <= each < SIZE]
+        node.boot()
+        node.post(ev.Tick())
+    aggregator = await_aggregator(swarm)
+    busy = aggregator + (1 if aggregator < SIZE / 2 else -1)
+    swarm[busy].jobs._pace = lambda steps: 1000.0
+    swarm.run(5)
+    before = [node.rounds for node in swarm.members]
+    swarm.run(20)
+    rounds = [node.rounds - count for node, count in zip(swarm.members, before, strict=True)]
+    assert rounds.pop(busy) == 0
+    assert min(rounds) >= 15
+    assert aggregator_of(swarm) == aggregator
+
+
+def test_a_resting_swarm_is_silent_until_one_member_needs_it(swarm: Swarm) -> None:
+    swarm.run(5)
+    for number in range(SIZE):
+        swarm.post(number, ev.Pause(True, ev.PauseReason.IDLE))
+    swarm.run(15)
+    assert publishers(swarm, 30.0) == set()
+
+    before = [node.rounds for node in swarm.members]
+    swarm.post(3, ev.Pause(False))
+    swarm.run(15)
+    assert all(node.rounds > count for node, count in zip(swarm.members, before, strict=True))
+    swarm.post(3, ev.Pause(True, ev.PauseReason.IDLE))
+    swarm.run(15)
+    assert publishers(swarm, 30.0) == set()
+
+
+def test_a_claim_without_updates_stops_learning_only_briefly(swarm: Swarm) -> None:
+    liar = max(range(SIZE), key=log_of)
+    swarm.post(liar, ev.Pause(True, ev.PauseReason.WAITING))
+    numbers = iter(range(1, 1000))
+
+    def claim() -> None:
+        poll = false_poll(swarm, liar, next(numbers))
+        for neighbor in neighbors(swarm, liar):
+            swarm.inject(liar, neighbor, poll)
+
+    swarm.run(5)
+    swarm.every(1.0, claim)
+    swarm.run(3)
+    assert publishers(swarm) == set()
+    swarm.run(STALL_S + TAKEOVER_S)
+    assert publishers(swarm) - {liar}
+    assert not faults(swarm)
+
+
+@pytest.mark.parametrize("kind", ["forged poll", "part beyond the model", "invalid entry"])
+def test_only_the_sender_of_a_bad_message_is_blamed(swarm: Swarm, kind: str) -> None:
+    messages: dict[str, Any] = {
+        "forged poll": replace(false_poll(swarm, 1, 1), signature=bytes(64)),
+        "part beyond the model": Part(bytes(8), 1 << 30, (b"",), b""),
+        "invalid entry": Part(bytes(8), 0, (b"\xff" * 9,), b""),
+    }
+    victim = next(number for number in neighbors(swarm, 0) if number != 1)
+    swarm.inject(0, victim, messages[kind])
+    swarm.run(1)
+    assert [report.peer for report in faults(swarm)] == [identity(0).peer]
+    assert publishers(swarm, at=victim)
+
+
+def test_a_member_cannot_impose_it_on_a_small_swarm() -> None:
+    swarm = new_swarm(2)
+    swarm.start(0, 1)
+    swarm.run(5)
+    swarm.inject(1, 0, false_poll(swarm, 1, 1))
+    swarm.run(0.1)
+    assert swarm[0].status.aggregation is None
+    assert publishers(swarm) == {0, 1}
