@@ -95,6 +95,7 @@ nav:
       - docs/design/runs.md
       - docs/design/ledger.md
       - docs/design/learning.md
+      - docs/design/aggregation.md
       - SECURITY.md
       - CONTRIBUTING.md
   - Benchmarks:
