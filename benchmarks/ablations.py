@@ -129,7 +129,9 @@ _three_classes = partial(_few, split="classes", node_classes=3, scored_from=0.5)
 _crowd = partial(_daemons, task="digits", step_s=0.2)
 _one_slow = partial(_three_classes, slowness=[1, 1, 1, 5], seconds=20.0, evaluate_s=2.0)
 _restarts = partial(_three_classes, on_share=0.85, on_s=30.0, seconds=100.0, evaluate_s=4.0)
-_crowd_starts = partial(_crowd, nodes=30, start_s=0.5, seconds=12.0, evaluate_s=6.0)
+# As when they all join at once, or their model is too large to be aggregated.
+_unaggregated = partial(_crowd, limits={"aggregation_members_min": 1 << 20})
+_hundred_start = partial(_unaggregated, nodes=100, start_s=0.5, seconds=12.0, evaluate_s=6.0)
 _tiny_shards = partial(_crowd, nodes=40, alpha=0.5, seconds=40.0, evaluate_s=20.0)
 _lenet = partial(
     _daemons,
@@ -165,7 +167,7 @@ ABLATIONS = {
     "response": Ablation(_drawn(381, steps=100, members=12), f"{DRIFT}.RESPONSE_STEPS", 1),
     "amplification": Ablation(_drawn(68), f"{HOOK}.AMPLIFICATION_MAX", 1e9),
     "newcomer": Ablation(_drawn(182), f"{STEPS}.NEWCOMER_WARMUP_STEPS", 1),
-    "crowd-release": Ablation(_crowd_starts, f"{OUTER}.CROWD_UPDATES", 0),
+    "crowd-release": Ablation(_hundred_start, f"{OUTER}.CROWD_UPDATES", 0),
     "speed": Ablation(_scripts(harm.HONEST["unequal"]), f"{OUTER}.SPEED_RATIO_MAX", 1.0),
     "brief-plan": Ablation(_few_steps, f"{OUTER}.is_brief", lambda _: False),
     "share-limit": Ablation(_one_slow, f"{OUTER}.CORRECTED_SHARE_MAX", math.inf),

@@ -25,7 +25,7 @@ from benchmarks.scalars import swarms
 from benchmarks.tables import hospitals, public
 from benchmarks.workloads import lists, report
 
-RELEASE_MINUTES_MAX = 320  # On two cores.
+RELEASE_MINUTES_MAX = 360  # On two cores.
 
 MEASUREMENTS = [
     *lists.MEASUREMENTS,

@@ -26,7 +26,7 @@ def measure(scenario: str, keys: Record, seed: int) -> Record:
 
 
 MEASUREMENTS = [
-    Measurement(name="standard/fleet", run=partial(measure, "fleet", {}), seeds=[1], minutes=35),
+    Measurement(name="standard/fleet", run=partial(measure, "fleet", {}), seeds=[1], minutes=12),
     *(
         Measurement(
             name=f"standard/niid-{arm.lower().replace(' ', '-')}",

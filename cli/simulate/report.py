@@ -158,11 +158,8 @@ def _describe_exchange(result: Result) -> Iterator[str]:
     """Yield lines that describe what the nodes exchanged, and whether they agree at the end."""
     ledger = result.ledger
     if ledger is None:
-        if not result.scenario.with_ledger:
-            refused = (
-                f", and {count(result.merges_refused)} refused" if result.merges_refused else ""
-            )
-            yield counted(result.merges, "model merge") + refused
+        refused = f", and {count(result.merges_refused)} refused" if result.merges_refused else ""
+        yield counted(result.merges, "model merge") + refused
         return
     unit = "scalar gradient" if result.scenario.mode == "scalars" else "update"
     shared = f"{counted(ledger.entries, unit)} shared"

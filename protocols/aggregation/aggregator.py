@@ -3,7 +3,7 @@
 It counts first. It sums once enough members answer, and ends aggregation once they have been too
 few for a while.
 
-The *period* between two polls gives the usual member `ROUND_STEPS` steps. It is longer if links or
+The *period* between two polls gives the usual member `POLL_STEPS` steps. It is longer if links or
 data caps need that, or if many answers come too late.
 """
 
@@ -16,7 +16,7 @@ from dataclasses import replace
 from p2pnode.protocols.aggregation.messages import Stage
 from p2pnode.protocols.aggregation.totals import Totals
 
-ROUND_STEPS = 10
+POLL_STEPS = 10
 STATED_ROUNDS = 2  # A member states the mean steps of this many.
 END_FRACTION = 0.75  # Of the members with which aggregation begins, so that it doesn't flap.
 END_S = 5.0  # For this long they must have been too few. Members may be starting together.
@@ -80,7 +80,7 @@ class Aggregator:
         wanted_s = self._period_s
         if steps and len(self._sums_at) > STATED_ROUNDS:  # The first sum holds a backlog.
             round_s = (self._sums_at[-1] - self._sums_at[0]) / STATED_ROUNDS
-            wanted_s = round_s * ROUND_STEPS / steps
+            wanted_s = round_s * POLL_STEPS / steps
         factor = max(wanted_s, self.totals.interval_s) / self._period_s
         factor = min(PERIOD_CHANGE_MAX, max(1 / PERIOD_CHANGE_MAX, factor))
         return max(self._timely_s, factor * self._period_s)

@@ -32,7 +32,7 @@ Values = NDArray[np.float32]
 
 
 class Carry:
-    """One float per parameter, in units of 2^-24. It takes no memory while it is empty.
+    """One float per parameter, in units of 2^-24. It takes no memory until it is used.
 
     Attributes:
         shift_max: The largest scale of the entries that `take` makes.

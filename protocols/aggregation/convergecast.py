@@ -39,14 +39,12 @@ class Wave:
     """One member's share in one poll.
 
     Attributes:
-        parent: None at the aggregator.
         awaited: The peers that have not answered yet.
         silent: Those that have sent nothing at all. They are awaited only up to `silent_until`.
         totals: Of the answers so far.
     """
 
     signed: SignedPoll
-    parent: PeerId | None
     ends_at: float
     awaited: set[PeerId] = field(default_factory=set)
     silent: set[PeerId] = field(default_factory=set)
@@ -63,7 +61,7 @@ class Convergecast:
 
     Attributes:
         wave: The poll that this member has not answered yet, if there is one.
-        parent: Of the latest poll.
+        parent: Of the latest poll, or None at its aggregator.
     """
 
     def __init__(self, code: SparseCode, peer_states: Mapping[PeerId, PeerLedgerState]) -> None:
@@ -95,7 +93,6 @@ class Convergecast:
                 silent_s = max(silent_s, SILENT_ROUND_TRIPS * round_trip_s or wait_s)
         self.wave = Wave(
             signed=signed,
-            parent=parent,
             ends_at=turn.now + wait_s,
             awaited=awaited,
             silent=set(awaited),
@@ -161,7 +158,7 @@ class Convergecast:
 
     def answer(self, wave: Wave, totals: Totals, turn: Turn) -> None:
         """Send the parent the totals, and the carry unless the last part is still on its way."""
-        state = self._peer_states.get(wave.parent) if wave.parent else None
+        state = self._peer_states.get(self.parent) if self.parent else None
         if state is None:
             return
         frames = [] if self._is_sending else list(self._frames(wave.signed.id))

@@ -251,8 +251,9 @@ class Aggregation:
 
     def _was_counted_for(self, poll: Poll) -> bool:
         counted = self._counted_in
-        is_same = counted is not None and counted.log == poll.log
-        return is_same and counted is not None and poll.number <= counted.number + COUNTED_POLLS
+        if counted is None or counted.log != poll.log:
+            return False
+        return poll.number <= counted.number + COUNTED_POLLS
 
     def _end(self) -> None:
         self._is_summing = self._awaits_count = False
@@ -269,7 +270,7 @@ class Aggregation:
         self._awaits_trainer = False
         if self._training.contributes:
             self._counted_in = wave.signed.poll
-        if wave.parent is not None:
+        if convergecast.parent is not None:
             convergecast.answer(wave, totals, turn)
         elif self._aggregator is not None:
             if wave.signed.poll.stage is Stage.SUM and totals.stepping and self._training.owns_log:
@@ -286,7 +287,7 @@ class Aggregation:
             totals += Totals.stated_in(header, self._totals) + self._news
         if not training.contributes or (header is not None and header.is_empty):
             return totals
-        samples = self._samples or self._totals.usual_samples
+        samples = self._samples or self._totals.for_trainer().usual_samples
         return totals + Totals(contributors=1, unsatisfied=training.is_unsatisfied, samples=samples)
 
     def _interval_s(self) -> float:

@@ -20,8 +20,8 @@ TOTALS_BYTES = _FORMAT.size
 _COUNTS = 7
 COUNT_MAX = 0xFFFF
 AMOUNT_MAX = 2.0**100
-# Medians don't add up. But if each member states at most twice the last mean, a minority can't make
-# the mean grow without bound (Huber 1964, by iteration).
+# Medians don't add up. But if each member states at most twice the last mean, a few broken members
+# can't make the mean grow without bound (Huber 1964, by iteration). Liars can.
 MEAN_RATIO_MAX = 2.0
 SCALE_RATIO_MAX = 4.0  # As in `outer_step`, whose shares would otherwise add up to more than 1.
 
@@ -114,11 +114,6 @@ class Totals:
             is_corrected=2 * self.corrected > self.stating,
             stride=_mean(self.stride, self.headers),
         )
-
-    @property
-    def usual_samples(self) -> int:
-        """See `Aggregated`."""
-        return self.for_trainer().usual_samples
 
     def for_trainer(self) -> Aggregated:
         """Return the part of a trainer's terms that describes these members."""

@@ -88,7 +88,8 @@ class LedgerStatus:
         diverged: How often a peer reported a different sum for the same ledger.
         compacted_entries: Number of entries that are in the sum but no longer in memory.
         compactions: Number of compactions since the start.
-        participants: Number of members that have published recently, including this node.
+        participants: Number of members that have published recently, including this node. With
+            `aggregation`, those that contribute.
         publishers: The authors whose updates are arriving now.
         aggregation: None unless the members' updates are added up in the network.
         conflicts: Peers whose history cannot be merged with this node's. One side will adopt the

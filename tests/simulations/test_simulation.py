@@ -7,7 +7,9 @@ from random import Random
 from typing import Any
 
 import pytest
+import torch
 
+import p2pnode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.simulations.environment.rules import DROP
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
@@ -255,3 +257,19 @@ def test_after_healing_no_frame_is_lost() -> None:
     lost = simulation.network.lost
     assert lost > 0
     assert simulation.run().lost == lost
+
+
+@pytest.mark.quality
+def test_members_that_start_together_hold_back_their_first_updates(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    initial = p2pnode.simulate(nodes=1, seconds=0.01).weights()
+
+    def distance() -> float:
+        weights = p2pnode.simulate(nodes=30, start_s=0.01, seconds=3.2, step_s=0.2).weights()
+        changes = [(weights[name] - initial[name]).flatten() for name in weights]
+        return float(torch.cat(changes).norm())
+
+    held_back = distance()
+    monkeypatch.setattr("p2pnode.protocols.sparse.outer_step.CROWD_UPDATES", 0)
+    assert 0 < held_back < 0.75 * distance()
