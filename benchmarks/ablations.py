@@ -132,7 +132,7 @@ _restarts = partial(_three_classes, on_share=0.85, on_s=30.0, seconds=100.0, eva
 # As when they all join at once, or their model is too large to be aggregated.
 _unaggregated = partial(_crowd, limits={"aggregation_members_min": 1 << 20})
 _hundred_start = partial(_unaggregated, nodes=100, start_s=0.5, seconds=12.0, evaluate_s=6.0)
-_tiny_shards = partial(_crowd, nodes=40, alpha=0.5, seconds=40.0, evaluate_s=20.0)
+_tiny_shards = partial(_unaggregated, nodes=40, alpha=0.5, seconds=40.0, evaluate_s=20.0)
 _lenet = partial(
     _daemons,
     scenario="niid_bench",

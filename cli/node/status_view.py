@@ -414,7 +414,7 @@ def _format_views(status: NodeStatus) -> str:
 
 def _format_aggregation(status: NodeStatus, aggregation: AggregationStatus) -> str:
     if not aggregation.aggregator:
-        return "none now; the first member that needs training takes the role"
+        return "none now; the first member that trains takes the role"
     names = {member.id: printable(member.name) for member in status.members}
     name = names.get(aggregation.aggregator, aggregation.aggregator[-SHORT_ID_LENGTH:])
     if aggregation.aggregator == status.peer_id:

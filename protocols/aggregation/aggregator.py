@@ -71,7 +71,7 @@ class Aggregator:
             self._stated_s = self._period_s
             self._sums_at.append(now)
         else:
-            self._stated_s = min(period_s_max, self._timely_s)
+            self._stated_s = min(period_s_max, max(self._timely_s, self._period_s))
         self.poll_at = now + self._stated_s
         return self._stated_s
 
@@ -88,12 +88,7 @@ class Aggregator:
     def end_round(self, totals: Totals, now: float, *, period_s_max: float) -> None:
         """Record the answers to a poll, and choose the stage of the next."""
         self._recent.append(totals)
-        self.totals = replace(
-            totals,
-            members=max(each.members for each in self._recent),
-            contributors=max(each.contributors for each in self._recent),
-            samples=max(each.samples for each in self._recent),
-        )
+        self.totals = self._with_recent_counts(totals)
         is_hasty = totals.late > LATE_FRACTION_MAX * totals.members
         is_hasty &= self._stated_s < period_s_max
         self._timely_s = LATE_GROWTH * self._stated_s if is_hasty else TIMELY_DECAY * self._timely_s
@@ -105,6 +100,19 @@ class Aggregator:
             self._enter(Stage.SUM, now)
         elif now >= self._enough_at + END_S and not is_hasty:  # More time may show more members.
             self._enter(Stage.END, now)
+
+    def _with_recent_counts(self, totals: Totals) -> Totals:
+        recent = self._recent
+        samples = max(each.samples for each in recent)
+        # A member whose answers are always late may never be counted, but its updates arrive.
+        contributed = sum(each.contributed for each in recent) / COUNTED_POLLS
+        factor = max(1.0, contributed / samples) if samples >= 1 else 1.0
+        return replace(
+            totals,
+            members=round(factor * max(each.members for each in recent)),
+            contributors=round(factor * max(each.contributors for each in recent)),
+            samples=factor * samples,
+        )
 
     def _enter(self, stage: Stage, now: float) -> None:
         if stage is not self.stage:

@@ -52,7 +52,7 @@ class Carry:
         """Discard everything."""
         self._values = None
 
-    def decay(self, factor: float) -> None:
+    def scale(self, factor: float) -> None:
         """Multiply everything by a factor."""
         if self._values is not None:
             self._values *= factor

@@ -133,7 +133,12 @@ class Convergecast:
     def _count_once(self, peer: PeerId) -> None:
         """The members behind a peer's late answer are now counted for the open poll."""
         if (late := self._late.get(peer)) is not None:
-            self._late[peer] = Totals(late=late.late, stepping=late.stepping, renewed=late.renewed)
+            self._late[peer] = Totals(
+                late=late.late,
+                weight=late.weight,
+                contributed=late.contributed,
+                renewed=late.renewed,
+            )
 
     @property
     def awaits_peers_until(self) -> float:

@@ -5,8 +5,9 @@ the poll that ends aggregation. If its swarm has many members on record, it also
 start, until they have been counted. A thousand devices that start together would otherwise exchange
 a million updates first.
 
-A member contributes progress only if it was counted in one of the aggregator's last polls. So the
-shares never add up to more than 1, however many members arrive at once.
+A member contributes progress only if it was counted in one of the aggregator's last polls, so that
+the weights add up to 1, however many members arrive at once. If answers were lost, or members have
+dropped rounds, the count is still too low. The aggregator then scales the sum down.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from p2pnode.protocols.aggregation.status import AggregationStatus
 from p2pnode.protocols.aggregation.totals import Totals
 from p2pnode.protocols.aggregation.variates import LostVariates
 from p2pnode.protocols.api.jobs import Aggregated, StepsTaken
+from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.replication.peer_state import PeerLedgerState
@@ -47,6 +49,9 @@ from p2pnode.protocols.wire.identity import PeerId, peer_text
 PARAMETERS_MAX = 1 << 25
 PERIOD_S_MIN = 0.25
 FRAMES_PER_S_MAX = 100.0  # Half of a link's rate limit.
+POLL_FRAMES = 3  # Beside a part's: the poll, its acknowledgment and its echo.
+FLOOD_FACTOR = 1.5  # Polls that cause this multiple of the allowed frames are declined.
+WEIGHT_MAX = 1.25  # Of a sum. It may hold late parts, which the previous sum lacked.
 # Old remainders make outer momentum oscillate, but the correction of drift needs them.
 UNCORRECTED_DECAY = 0.5
 LINK_ROUND_TRIPS = 2  # A round leaves a link idle for as long as its data took.
@@ -83,7 +88,9 @@ class Training(Protocol):
 
     def wake(self, now: float) -> None: ...
 
-    def follow_aggregation(self, aggregated: Aggregated | None, *, is_needed: bool) -> None: ...
+    def follow_aggregation(
+        self, aggregated: Aggregated | None, until: float, *, is_needed: bool
+    ) -> None: ...
 
 
 class Aggregation:
@@ -112,6 +119,10 @@ class Aggregation:
         self._convergecast = Convergecast(code, replicator.peer_states)
         self._aggregator: Aggregator | None = None  # While this member has the role.
         self._now = context.now
+        self._frames = POLL_FRAMES + PASSES * math.ceil(code.slices / PART_ENTRIES_MAX)  # Per poll.
+        self._frame_budget = TokenBucket(
+            FLOOD_FACTOR * FRAMES_PER_S_MAX, FRAMES_PER_S_MAX + self._frames
+        )
 
         self._awaits_count = max(known_members, len(context.members.members)) >= self._members_min
         self._is_summing = False  # From a poll that sums, until one that ends aggregation.
@@ -184,12 +195,21 @@ class Aggregation:
         is_followed = election.latest is not None and election.latest.poll.log == poll.log
         if poll.stage is Stage.END and not is_followed:
             return False  # Its count has left this member out.
-        expects_entries = self._training.contributes and self._replicator.is_complete
-        if not election.is_credible(poll, turn.now, expects_entries=expects_entries):
+        if not election.is_credible(poll, turn.now, expects_entries=self._expects_entries):
             return False
+        if not self._frame_budget.take(turn.now, self._frames):
+            return False  # Its peers would blame this member for passing a flood on.
         self._aggregator = None
         self._follow(signed, state.link.peer, turn)
         return True
+
+    @property
+    def _expects_entries(self) -> bool:
+        """False if this member has no progress to offer now, as may be true of all others."""
+        is_busy = self._answered < self._requests and self._is_request_valid
+        has_dropped = self._header is not None and self._header.is_empty
+        has_excuse = self._training.contributes and (is_busy or has_dropped)
+        return self._replicator.is_complete and not has_excuse
 
     def _subscribe(self, child: PeerLedgerState) -> None:
         """Push a new aggregator's entries down the tree of its poll, without being asked."""
@@ -209,8 +229,11 @@ class Aggregation:
         self._header = replace(header, steps=(header.steps + (self._steps or header.steps)) // 2)
         self._steps = header.steps
         self._samples = header.samples
-        renewed = header.samples if result.has_new_variate else self._news.renewed
-        self._news = Totals(stepping=not header.is_empty or self._news.stepping, renewed=renewed)
+        if result.has_new_variate:
+            self._news = replace(self._news, renewed=header.samples)
+        if not header.is_empty:
+            weight = self._totals.weight_of(header.samples)
+            self._news += Totals(weight=weight, contributed=header.samples)
         if self._is_summing:
             self._convergecast.carry.add(0, result.codes)
 
@@ -273,17 +296,18 @@ class Aggregation:
         if convergecast.parent is not None:
             convergecast.answer(wave, totals, turn)
         elif self._aggregator is not None:
-            if wave.signed.poll.stage is Stage.SUM and totals.stepping and self._training.owns_log:
+            if wave.signed.poll.stage is Stage.SUM and totals.weight and self._training.owns_log:
+                convergecast.carry.scale(min(1.0, WEIGHT_MAX / totals.weight))
                 self._publish(totals.header, turn.now)
             self._aggregator.end_round(totals, turn.now, period_s_max=self._period_s_max)
         if not totals.header.is_corrected:
-            convergecast.carry.decay(UNCORRECTED_DECAY)
+            convergecast.carry.scale(UNCORRECTED_DECAY)
 
     def _own_totals(self) -> Totals:
         training = self._training
         header = self._header
         totals = Totals(members=1, late=self._awaits_trainer, interval_s=self._interval_s())
-        if header is not None and (training.contributes or self._news.stepping):
+        if header is not None and (training.contributes or self._news.weight):
             totals += Totals.stated_in(header, self._totals) + self._news
         if not training.contributes or (header is not None and header.is_empty):
             return totals
@@ -312,10 +336,9 @@ class Aggregation:
         if not (training.contributes and self._is_possible):
             self._aggregator = None
             return
-        frames = PASSES * math.ceil(self._code.slices / PART_ENTRIES_MAX)
         period_s = aggregator.begin_round(
             turn.now,
-            period_s_min=max(PERIOD_S_MIN, frames / FRAMES_PER_S_MAX, training.round_s_min),
+            period_s_min=max(PERIOD_S_MIN, self._frames / FRAMES_PER_S_MAX, training.round_s_min),
             period_s_max=self._period_s_max,
         )
         self._own_polls += 1
@@ -360,14 +383,14 @@ class Aggregation:
         self._answer_if_due(turn)
 
         is_large = self._is_on or (training.authors >= self._members_min and self._is_possible)
-        is_candidate = is_large and training.contributes and training.is_unsatisfied
+        is_candidate = is_large and training.contributes
         election.want_role(is_candidate and self._aggregator is None, now, is_weak=training.is_weak)
         if now >= election.claim_at:
             election.give_up()
             self._aggregator = Aggregator(
                 self._members_min,
                 self._own_totals(),
-                election.period_s if self._is_summing else 0.0,
+                election.period_s,
                 now,
                 goes_on=self._is_summing,
             )
@@ -382,7 +405,9 @@ class Aggregation:
             is_wanted=self._is_request_valid,
             lost_weight=self._variates.lost_weight,
         )
-        training.follow_aggregation(aggregated if self._is_on else None, is_needed=self._is_needed)
+        training.follow_aggregation(
+            aggregated if self._is_on else None, election.live_until, is_needed=self._is_needed
+        )
 
     def _answer_if_due(self, turn: Turn) -> None:
         wave = self._convergecast.wave
@@ -399,11 +424,12 @@ class Aggregation:
     @property
     def deadline(self) -> float:
         """The time at which `advance` next has work to do, unless an event comes first."""
+        may_poll = self._convergecast.wave is None
         return min(
             max(self._now, self._answer_at),
             self._election.claim_at,
             self._election.live_until if self._is_needed else math.inf,
-            math.inf if self._aggregator is None else self._aggregator.poll_at,
+            self._aggregator.poll_at if self._aggregator and may_poll else math.inf,
         )
 
     def status(self) -> AggregationStatus | None:

@@ -15,9 +15,9 @@ from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.wire.fields import malformed
 from p2pnode.protocols.wire.limits import STEPS_MAX
 
-_FORMAT = struct.Struct(">7H9f")
+_FORMAT = struct.Struct(">6H11f")
 TOTALS_BYTES = _FORMAT.size
-_COUNTS = 7
+_COUNTS = 6
 COUNT_MAX = 0xFFFF
 AMOUNT_MAX = 2.0**100
 # Medians don't add up. But if each member states at most twice the last mean, a few broken members
@@ -37,7 +37,8 @@ class Totals:
         late: The members whose answer came too late, or lacked one that they had waited for.
         votes: Those that vote to correct drift.
         headers: Those that have made a header yet.
-        stepping: Those whose progress is in the part.
+        weight: The averaging weights with which the updates in the part were made.
+        contributed: The samples of those updates' members.
         samples: Of the contributors.
         stating: The samples in the headers.
         per_step: The sum of those samples divided by the steps of a round.
@@ -55,7 +56,8 @@ class Totals:
     late: int = 0
     votes: int = 0
     headers: int = 0
-    stepping: int = 0
+    weight: float = 0.0
+    contributed: float = 0.0
     samples: float = 0.0
     stating: float = 0.0
     per_step: float = 0.0
@@ -114,6 +116,10 @@ class Totals:
             is_corrected=2 * self.corrected > self.stating,
             stride=_mean(self.stride, self.headers),
         )
+
+    def weight_of(self, samples: int) -> float:
+        """Return the averaging weight of a member with this many samples."""
+        return min(1.0, max(1, samples) / max(1.0, self.samples)) if self.contributors > 1 else 1.0
 
     def for_trainer(self) -> Aggregated:
         """Return the part of a trainer's terms that describes these members."""

@@ -135,6 +135,7 @@ class Rounds:
         self._is_in_round = False
         self._waits_at: float | None = None  # The `steps_max` that has stopped a task.
         self._aggregated: Aggregated | None = None
+        self._has_aggregator_until = -math.inf  # Its polls wake this node, instead of updates.
         self._is_needed = False  # By an unsatisfied member of an aggregating swarm.
         self._poll = 0  # The latest `Aggregated.poll`.
         self._started_poll = 0  # The latest for which a task has had a job.
@@ -273,8 +274,17 @@ class Rounds:
         self._wake_rule.on_update(ANY_MEMBER, now)
         self._follow_pause(now)
 
-    def follow_aggregation(self, aggregated: Aggregated | None, *, is_needed: bool) -> None:
-        """Set the terms' `aggregated`, and whether an unsatisfied member keeps the swarm awake."""
+    def follow_aggregation(
+        self, aggregated: Aggregated | None, until: float, *, is_needed: bool
+    ) -> None:
+        """Record the state of aggregation.
+
+        Args:
+            aggregated: For the terms.
+            until: The time at which the aggregator is given up, unless it polls again.
+            is_needed: Whether an unsatisfied member keeps the swarm awake.
+        """
+        self._has_aggregator_until = -math.inf if aggregated is None else until
         if aggregated is not None:
             self._poll = aggregated.poll
         elif self._aggregated is not None:
@@ -394,7 +404,7 @@ class Rounds:
                 if self._is_resting:
                     self.participants.skip_rest(now)
                 self.participants.on_update(author, now)
-                if author != self._me and self._aggregated is None:
+                if author != self._me and now >= self._has_aggregator_until:
                     self._wake_rule.on_update(author, now)
                 if self.delivery is not None:
                     self.delivery.on_batch(batch)

@@ -17,7 +17,7 @@ FINGERPRINTS = {
     2: "96b51355a8d177cc",
     3: "7a98ae225c8b6ecc",
     4: "ed6d1d92e02c9de7",
-    5: "74e18cdf737d6701",
+    5: "1fec28ef962c5e34",
 }
 
 # Other tests compare these files with the code.

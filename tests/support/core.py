@@ -200,6 +200,7 @@ def make_core(
     run: bytes = b"",
     stage: RunStage = RunStage.TRAINING,
     is_choosing: bool = False,
+    samples: int = 100,
 ) -> Core:
     """Create a core for node `number`, either fresh or from saved state.
 
@@ -212,7 +213,7 @@ def make_core(
     settings = CoreSettings(
         swarm=swarm,
         schema=schema,
-        samples=100,
+        samples=samples,
         limits=limits,
         modes=modes,
         neighbors=fixed,

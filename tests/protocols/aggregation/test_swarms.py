@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import pytest
+import torch
 
 from p2pnode.protocols.aggregation.election import STALL_S
 from p2pnode.protocols.aggregation.messages import Part, Poll, SignedPoll, Stage, sign_poll
@@ -26,11 +28,14 @@ pytestmark = pytest.mark.slow
 MEMBERS_MIN = 4
 SIZE = 8
 LIMITS = replace(LAPTOP, aggregation_members_min=MEMBERS_MIN, active_view_max=3)
+SAMPLES = 4000
 TAKEOVER_S = 15.0
 
 
 def new_swarm(size: int = SIZE) -> Swarm:
-    swarm = learning_swarm(partial(regression, size=size), size, limits=LIMITS)
+    swarm = learning_swarm(
+        partial(regression, size=size), size, limits=LIMITS, samples=SAMPLES // size
+    )
     swarm.poll_s = 0.1
     return swarm
 
@@ -59,13 +64,30 @@ def publishers(swarm: Swarm, seconds: float = 5.0, at: int = 0) -> set[int]:
     return {author for author, count in enumerate(before) if swarm.entries(author, at=at) > count}
 
 
+def rounds_in(swarm: Swarm, seconds: float) -> list[int]:
+    """Run, and return how many updates each member has made meanwhile."""
+    before = [node.rounds for node in swarm.members]
+    swarm.run(seconds)
+    return [node.rounds - count for node, count in zip(swarm.members, before, strict=True)]
+
+
+def rest(swarm: Swarm) -> None:
+    """Let all members train a little, and then be satisfied."""
+    swarm.run(5)
+    for number in range(SIZE):
+        swarm.post(number, ev.Pause(True, ev.PauseReason.IDLE))
+    swarm.run(15)
+
+
 def faults(swarm: Swarm) -> list[fx.Report]:
     return [each for node in swarm.members for each in node.reported(fx.ReportKind.PEER_FAULT)]
 
 
-def false_poll(swarm: Swarm, author: int, number: int) -> SignedPoll:
+def false_poll(swarm: Swarm, author: int, number: int, *, unsatisfied: int = SIZE) -> SignedPoll:
     """Return a poll that outranks any honest one, if its author has the largest id."""
-    totals = Totals(members=SIZE, contributors=SIZE, unsatisfied=SIZE, samples=4000).pack()
+    totals = Totals(
+        members=SIZE, contributors=SIZE, unsatisfied=unsatisfied, samples=SAMPLES
+    ).pack()
     poll = Poll(log_of(author, 1 << 40), number, Stage.SUM, False, 1000, 1, totals)
     scope = ledger_mode(swarm[0].core)._context.scope
     return sign_poll(identity(author), scope, poll, 0.5)
@@ -152,47 +174,101 @@ def test_a_busy_member_does_not_hold_up_those_behind_it() -> None:
     busy = aggregator + (1 if aggregator < SIZE / 2 else -1)
     swarm[busy].jobs._pace = lambda steps: 1000.0
     swarm.run(5)
-    before = [node.rounds for node in swarm.members]
-    swarm.run(20)
-    rounds = [node.rounds - count for node, count in zip(swarm.members, before, strict=True)]
+    rounds = rounds_in(swarm, 20.0)
     assert rounds.pop(busy) == 0
     assert min(rounds) >= 15
     assert aggregator_of(swarm) == aggregator
 
 
 def test_a_resting_swarm_is_silent_until_one_member_needs_it(swarm: Swarm) -> None:
-    swarm.run(5)
-    for number in range(SIZE):
-        swarm.post(number, ev.Pause(True, ev.PauseReason.IDLE))
-    swarm.run(15)
+    rest(swarm)
     assert publishers(swarm, 30.0) == set()
 
-    before = [node.rounds for node in swarm.members]
     swarm.post(3, ev.Pause(False))
-    swarm.run(15)
-    assert all(node.rounds > count for node, count in zip(swarm.members, before, strict=True))
+    assert min(rounds_in(swarm, 10.0)) >= 10
     swarm.post(3, ev.Pause(True, ev.PauseReason.IDLE))
     swarm.run(15)
     assert publishers(swarm, 30.0) == set()
 
 
-def test_a_claim_without_updates_stops_learning_only_briefly(swarm: Swarm) -> None:
+def test_a_member_that_returns_from_training_alone_wakes_a_resting_swarm(swarm: Swarm) -> None:
+    rest(swarm)
+    swarm.partition([0], range(1, SIZE))
+    swarm.post(0, ev.Pause(False))
+    swarm.run_until(lambda: swarm[0].status.aggregation is None)
+    swarm.heal()
+    await_aggregator(swarm)
+    swarm.run(10)  # Their histories are reconciled, which may change the aggregator.
+    assert min(rounds_in(swarm, 10.0)) >= 10
+
+
+def lie(swarm: Swarm, every_s: float, *, unsatisfied: int = SIZE) -> int:
+    """Have a member claim the role from now on, and publish nothing. Return that member."""
     liar = max(range(SIZE), key=log_of)
     swarm.post(liar, ev.Pause(True, ev.PauseReason.WAITING))
-    numbers = iter(range(1, 1000))
+    swarm.run(5)
+    swarm.drops = lambda sender, data: sender == liar and data[1] in (SignedPoll.TYPE, Part.TYPE)
+    numbers = itertools.count(1)
 
     def claim() -> None:
-        poll = false_poll(swarm, liar, next(numbers))
+        poll = false_poll(swarm, liar, next(numbers), unsatisfied=unsatisfied)
         for neighbor in neighbors(swarm, liar):
-            swarm.inject(liar, neighbor, poll)
+            swarm.inject(liar, neighbor, replace(poll, wait_ms=round(500 * every_s)))
 
-    swarm.run(5)
-    swarm.every(1.0, claim)
+    swarm.every(every_s, claim)
+    return liar
+
+
+@pytest.mark.parametrize("is_resting", [False, True], ids=["all train", "most rest"])
+def test_a_claim_without_updates_stops_learning_only_briefly(
+    swarm: Swarm, is_resting: bool
+) -> None:
+    if is_resting:
+        rest(swarm)
+    liar = lie(swarm, 1.0, unsatisfied=0)
     swarm.run(3)
+    swarm.post(min(range(SIZE), key=log_of), ev.Pause(False))
     assert publishers(swarm) == set()
     swarm.run(STALL_S + TAKEOVER_S)
-    assert publishers(swarm) - {liar}
+    (aggregator,) = publishers(swarm)
+    assert aggregator != liar
+    assert swarm[aggregator].status.aggregation.contributors == SIZE - 1
     assert not faults(swarm)
+
+
+def test_nobody_is_blamed_for_relaying_a_flood_of_polls(swarm: Swarm) -> None:
+    lie(swarm, 1.5 / LIMITS.frames_per_s_max)
+    swarm.run(10)
+    assert not faults(swarm)
+
+
+def test_an_aggregator_keeps_its_role_while_all_members_are_busy(swarm: Swarm) -> None:
+    aggregator = await_aggregator(swarm)
+    swarm.run(2)
+    for node in swarm.members:
+        node.jobs._pace = lambda steps: 3 * STALL_S
+    swarm.run(2 * STALL_S)
+    assert aggregator_of(swarm) == aggregator
+
+
+def test_a_sum_is_scaled_down_if_more_members_contribute_than_were_counted(swarm: Swarm) -> None:
+    aggregator = await_aggregator(swarm)
+    swarm.run(10)
+
+    def move() -> float:
+        """Return the largest change of the shared model in one of the next rounds."""
+        model = swarm[aggregator].model.learner.model
+        models = []
+        for _ in range(10):
+            models.append(model.shared_parameters().clone())
+            swarm.run(0.2)
+        return float(torch.stack(models).diff(dim=0).norm(dim=1).max())
+
+    usual = move()
+    role = ledger_mode(swarm[aggregator].core).aggregation._aggregator
+    swarm.run_until(lambda: not ledger_mode(swarm[aggregator].core).aggregation._convergecast.wave)
+    role.totals = replace(role.totals, contributors=1, samples=SAMPLES / SIZE)
+    assert move() < 2 * usual
 
 
 @pytest.mark.parametrize("kind", ["forged poll", "part beyond the model", "invalid entry"])

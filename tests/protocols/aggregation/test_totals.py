@@ -41,7 +41,7 @@ def test_rejects_impossible_amounts(amount: float) -> None:
 
 @pytest.mark.parametrize("field", Totals.__match_args__)
 def test_extreme_totals_can_be_added_and_sent_on(field: str) -> None:
-    small = Totals(*[1] * 7, *[1e-45] * 9)
+    small = Totals(*[1] * 6, *[1e-45] * 11)
     is_count = isinstance(getattr(small, field), int)
     extreme = replace(small, **{field: COUNT_MAX if is_count else AMOUNT_MAX})
     totals = Totals.unpack((extreme + extreme).pack())
