@@ -17,6 +17,10 @@ from hypothesis.internal.conjecture import providers
 from p2pnode.network.proxy import PROXY_VARIABLES
 from tests.support import isolation, realtime_guard, socket_leaks
 
+pytest.register_assert_rewrite(
+    "tests.p2pnode.loop.fragments", "tests.support.access", "tests.support.nat_town"
+)
+
 # Deadlines would only measure how busy the machine is.
 hypothesis.settings.register_profile(
     "any machine",

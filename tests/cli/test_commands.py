@@ -23,9 +23,9 @@ from p2pnode.config.invitation import decode, encode
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning, split_hints
 from p2pnode.node.trainers.supervisor import TrainerSupervisor
-from tests.p2pnode.config.test_invitation import ONE
 from tests.support.commands import command
 from tests.support.errors import printed_code
+from tests.support.invitations import ONE
 from tests.support.processes import (
     P2PNODE,
     PLAIN,

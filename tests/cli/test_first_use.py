@@ -28,10 +28,10 @@ from p2pnode.storage.checkpoints import Checkpoint
 from p2pnode.storage.directory import peer_id
 from p2pnode.storage.lock import Lock
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors
-from tests.p2pnode.status.test_alerts import status_with
 from tests.support.commands import command
 from tests.support.processes import P2PNODE, ROOT, SOMEBODY, bad_input, environment
 from tests.support.runs import open_store
+from tests.support.statuses import status_with
 from tests.support.waiting import COME_S
 
 pytestmark = pytest.mark.realtime

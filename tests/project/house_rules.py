@@ -71,6 +71,7 @@ EVAL_CALLS = frozenset({"eval", "exec", "compile", "__import__"})
 # Walking a whole syntax tree is slow, so these patterns select the files that need it.
 _MAY_EXECUTE_DATA = re.compile(rf"\b({'|'.join(EVAL_CALLS)}|load|allow_pickle)\b")
 _QUOTED_MODULE = re.compile(r"""["']((?:p2pnode|tests|benchmarks)\.[\w.]+)(?::\w+)?["']""")
+_TEST_MODULE = re.compile(r"((tests|benchmarks)\.(\w+\.)*)?test_\w+")
 
 
 @dataclass(frozen=True)
@@ -185,6 +186,14 @@ def imports_between_tests_and_benchmarks(source: Source) -> Iterator[str]:
     for line, name in source.imports:
         if _is_within(name, other) and not _is_within(name, "tests.virtual"):  # The shared lab.
             yield f"{source.path}:{line}: {source.top_level} must not import {name}"
+
+
+def imports_of_test_modules(source: Source) -> Iterator[str]:
+    """Find uses of another `test_*.py`: an import, or a string such as a task's location."""
+    remedy = "move what is shared to tests/support/ or to a module beside the tests"
+    for name in sorted(referenced_modules(source)):
+        if _TEST_MODULE.fullmatch(name):
+            yield f"{source.path}: uses the test module {name}; {remedy}"
 
 
 def unqualified_imports(source: Source) -> Iterator[str]:

@@ -49,6 +49,13 @@ def test_tests_and_benchmarks_do_not_import_each_other() -> None:
     assert_empty(violation for source in sources for violation in rule(source))
 
 
+def test_nothing_imports_a_test_module() -> None:
+    rule = house_rules.imports_of_test_modules
+    others = house_rules.sources("benchmarks", "examples", "tools", "deploy", ".ci")
+    sources = PRODUCT + TESTS + others
+    assert_empty(violation for source in sources for violation in rule(source))
+
+
 @pytest.mark.parametrize(
     ("rule", "path", "text"),
     [
@@ -66,6 +73,8 @@ def test_tests_and_benchmarks_do_not_import_each_other() -> None:
         (house_rules.unqualified_imports, "tests/a.py", "import protocols"),
         (house_rules.imports_between_tests_and_benchmarks, "tests/a.py", "import benchmarks.store"),
         (house_rules.imports_between_tests_and_benchmarks, "benchmarks/a.py", "import tests.soak"),
+        (house_rules.imports_of_test_modules, "tools/a.py", "from tests.test_b import helper"),
+        (house_rules.imports_of_test_modules, "tests/test_a.py", "from . import test_b"),
     ],
 )
 def test_rule_detects_violation(rule: Rule, path: str, text: str) -> None:

@@ -22,37 +22,13 @@ from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.tasks.task import Metric, Shard, Task
 from tests.fuzzer.checked import CheckedSimulation
-from tests.simulations.test_other_metrics import error
+from tests.simulations.tasks import INPUTS, LABELS, error, normalised
 from tests.support.errors import raises
 from tests.support.simulations import merge_job
 
-INPUTS = torch.randn(300, 8, generator=torch.Generator().manual_seed(0))
-LABELS = INPUTS[:, :3].argmax(1)
 DATA = (INPUTS, LABELS)
 SGD = partial(torch.optim.SGD, lr=0.1)
 WORDS = 12
-
-
-def normalised(shard: Shard) -> Task:
-    """BatchNorm, dropout, AdamW, a schedule and clipped gradients."""
-    model = nn.Sequential(
-        nn.Linear(8, 16, bias=False),
-        nn.BatchNorm1d(16),
-        nn.ReLU(),
-        nn.Dropout(0.2),
-        nn.Linear(16, 3),
-    )
-    data = (INPUTS + shard.index, LABELS)
-    adamw = lambda parameters: torch.optim.AdamW(parameters, 0.02)  # noqa: E731
-    return Task(
-        model,
-        data,
-        data,
-        cross_entropy,
-        adamw,
-        clip_norm=1.0,
-        schedule=lambda age: 1 / (1 + age / 50),
-    )
 
 
 class Writer(nn.Module):
@@ -220,7 +196,9 @@ def test_complete_examples_run(example: str) -> None:
 
 
 @pytest.mark.quality
-@pytest.mark.parametrize("task", [f"{__name__}:normalised", "tests.support.tasks:bfloat"])
+@pytest.mark.parametrize(
+    "task", ["tests.simulations.tasks:normalised", "tests.support.tasks:bfloat"]
+)
 def test_batch_norm_and_half_precision_learn_in_the_default_mode(task: str) -> None:
     result = run(build({"task": task, "nodes": 2, "seconds": 10.0, "evaluate_s": 5.0}))
     assert result.ok, result.failures

@@ -22,7 +22,7 @@ from p2pnode.simulations.scenarios.groups import DEFAULT_BASELINES, METHODS
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import run
-from tests.simulations.test_other_metrics import ERROR, SCORE
+from tests.simulations.tasks import ERROR, SCORE
 from tests.support.commands import command
 from tests.support.errors import printed_code, raises
 

@@ -7,46 +7,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
-from torch import nn
-from torch.nn.functional import mse_loss
 from typer.testing import CliRunner
 
 from p2pnode.cli import commands
 from p2pnode.errors import ErrorCode
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation
-from p2pnode.tasks.task import Metric, Shard, Task
+from tests.simulations.tasks import ERROR, SCORE
 from tests.support.errors import raises
 
-ERROR = "tests.simulations.test_other_metrics:error"
-SCORE = "tests.simulations.test_other_metrics:score"
 QUICK = ("nodes=3", "seconds=2", "evaluate_s=1", "grace_s=3", "start_s=0.1")
-
-
-def error(shard: Shard) -> Task:
-    """Each node has its own input range, so that one node is clearly the worst."""
-    inputs = torch.linspace(-3, 3, 300)[:, None]
-    local_inputs = inputs[shard.index * 100 : shard.index * 100 + 100]
-    metric = Metric(
-        lambda outputs, targets: (outputs - targets).abs().mean(),
-        "mean error",
-        lower_is_better=True,
-    )
-    data = (local_inputs, local_inputs * 30), (inputs, inputs * 30)
-    return Task(
-        nn.Linear(1, 1),
-        *data,
-        mse_loss,
-        lambda parameters: torch.optim.SGD(parameters, 0.001),
-        metric=metric,
-    )
-
-
-def score(shard: Shard) -> Task:
-    task = error(shard)
-    task.metric = Metric(lambda outputs, targets: -(outputs - targets).abs().mean(), "score")
-    return task
 
 
 def simulate(*flags: str, changes: tuple[str, ...] = QUICK) -> str:

@@ -173,7 +173,7 @@ def test_members_with_batch_norm_freeze_it_and_end_with_the_same_buffers() -> No
     def reboot(plan: FaultPlan) -> None:
         plan.crash(2, at=20, until=22)
 
-    task = "tests.simulations.test_any_task:normalised"
+    task = "tests.simulations.tasks:normalised"
     run = Run(task=task, hidden=[], steps=[100], faults=reboot, checkpoint_every_s=2.0)
     models = [node.ledger_jobs.model for node in run.simulation.swarm.alive if node.ledger_jobs]
     assert [model.host.statistics.pooled.is_frozen for model in models] == [True] * 3

@@ -408,3 +408,7 @@ def verify_chunk(digest: Digest, size: int, index: int, chunk: Buffer, proof: by
     """Whether `chunk` is piece `index` of the blob of `size` bytes named `digest`. Never raises."""
     fits = 0 <= index < chunk_count(size) and len(chunk) == chunk_size(size, index)
     return fits and verify_leaf(digest, size, index, leaf(chunk), proof)
+
+
+def merged(effects: list[fx.Effect]) -> set[Digest]:
+    return {model.digest for merge in Bench.of(fx.Merge, effects) for model in merge.inputs}

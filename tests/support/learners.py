@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.changes import Changes
 from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.learning.sparse.live_model import LiveModel
@@ -85,3 +86,17 @@ def merge_blobs(
     inputs = tuple(MergeInput(digest, weight) for digest, _, weight in blobs)
     merged: Merged = session.answer(Merge(own_weight, inputs, judged=validate))
     return merged
+
+
+def make_session(
+    directory: Path, task: str = "digits", at: tuple[Path, int] | None = None, **settings: object
+) -> TaskSession:
+    directory.mkdir(exist_ok=True)
+    return TaskSession(TrainerSettings(task, **{"init_seed": 7, **settings}), directory, last=at)  # type: ignore[arg-type]
+
+
+def blob(node: TaskSession) -> tuple[Digest, Path]:
+    return (
+        node.offered.tree.digest,
+        node.offered.directory / node.offered.tree.digest.hex(),
+    )

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 import pytest
 import torch
 from torch import Tensor
 
-from p2pnode.protocols.encoding.tensors import ModelFault, Schema
-from p2pnode.protocols.merging.base import InvalidReceivedModel
+from p2pnode.protocols.encoding.tensors import ModelFault, Role, Schema, TensorSpec
+from p2pnode.protocols.merging.base import InvalidReceivedModel, MergeRule
 from p2pnode.protocols.merging.permutation import chain_of, reordered
 
 State = dict[str, Tensor]
@@ -46,3 +46,11 @@ def refuses(
     assert caught.value.index == index, caught.value
     assert tensor in (None, caught.value.tensor), caught.value
     assert code in (None, caught.value.code), caught.value
+
+
+def single(rule: MergeRule, tensors: Sequence[Tensor], amounts: Sequence[float] = ()) -> Tensor:
+    """Merge models of one tensor. The first is the local model."""
+    models = [{"t": tensor} for tensor in tensors]
+    (weight, local), *received = zip(amounts or [1.0] * len(models), models, strict=True)
+    schema = Schema((TensorSpec("t", tuple(tensors[0].shape), tensors[0].dtype, Role.WEIGHT),))
+    return rule.merge(schema, local, weight, received)["t"]

@@ -7,6 +7,7 @@ multiprocessing's fork server, which ends with the test process. Each script run
 
 from __future__ import annotations
 
+import json
 import os
 import runpy
 import signal
@@ -36,6 +37,7 @@ IMPORTS = (
     "transformers.models.vit.modeling_vit",
     "lightning",
 )
+RESULT_FILE = "result.json"
 ALONE = {
     "P2PNODE_LISTEN": "/ip4/127.0.0.1/tcp/0",
     "P2PNODE_MDNS": "false",
@@ -45,6 +47,8 @@ ALONE = {
 
 _forks = get_context("forkserver")
 _forks.set_forkserver_preload(list(IMPORTS))
+
+Fit = Callable[..., dict[str, Any]]
 
 
 def run_script(path: Path, *arguments: str | Path) -> None:
@@ -130,3 +134,19 @@ def _free_port() -> int:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         return int(listener.getsockname()[1])
+
+
+def run_member(fit: Fit, directory: Path) -> None:
+    (directory / RESULT_FILE).write_text(json.dumps(fit(directory)))
+
+
+def run_in_processes(fit: Fit, directory: Path) -> list[dict[str, Any]]:
+    """Return the results of Ann and Bob, who run in two processes."""
+    ann = directory / "ann"
+    bob = directory / "bob"
+    with forked(run_member, fit, ann, output=directory / "ann.out") as first:
+        invitation = invitation_of(ann / "node", first)
+        output = directory / "bob.out"
+        with forked(run_member, fit, bob, output=output, P2PNODE_JOIN=invitation) as second:
+            end_well([*first, *second])
+    return [json.loads((member / RESULT_FILE).read_text()) for member in (ann, bob)]

@@ -5,6 +5,7 @@ It is for tests of everything except learning itself.
 
 from __future__ import annotations
 
+import dataclasses
 import random
 import time
 
@@ -188,3 +189,27 @@ class _Secretive(torch.optim.SGD):
 
 def secretive(shard: Shard) -> Task:
     return _stateful_task(shard, lambda p: _Secretive(p, 0.1, momentum=0.9))
+
+
+def a_task(**changes: object) -> Task:
+    inputs = torch.randn(12, 4)
+    targets = torch.arange(12) % 3
+    fields = {
+        "model": nn.Linear(4, 3),
+        "train_data": (inputs, targets),
+        "test_data": (inputs, targets),
+        "loss": cross_entropy,
+        "optimizer": lambda parameters: torch.optim.SGD(parameters, 0.1),
+    }
+    return Task(**{**fields, **changes})  # type: ignore[arg-type]
+
+
+def adam_task(shard: Shard) -> Task:
+    """Return a task whose optimizer moves all parameters about equally."""
+    return dataclasses.replace(
+        make_task(shard), optimizer=lambda parameters: torch.optim.Adam(parameters, 0.01)
+    )
+
+
+def local_head_task(shard: Shard) -> Task:
+    return dataclasses.replace(adam_task(shard), share=["0.weight", "0.bias"])

@@ -25,9 +25,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.p2pnode.network.libp2p.test_hole_punching import Program, Town, links
 from tests.support import kubo, nat_lab
 from tests.support.nat_lab import CONE, PUBLIC, SYMMETRIC, Lab, Place
+from tests.support.nat_town import Program, Town, links
 from tests.support.processes import P2PNODE
 from tests.support.waiting import wait_for
 

@@ -14,8 +14,8 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.joining import find_invitation
 from p2pnode.network.access.joining import join_addresses
 from p2pnode.protocols.wire.identity import Identity, peer_text
-from tests.p2pnode.config.test_invitation import ONE, broken
 from tests.support.errors import raises
+from tests.support.invitations import ONE, broken
 
 PEER, RELAY = (peer_text(Identity(bytes([number]) * 32).peer) for number in range(2))
 ADDRESS = f"/ip4/192.0.2.7/tcp/4001/p2p/{PEER}"

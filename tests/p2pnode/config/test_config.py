@@ -21,9 +21,9 @@ from p2pnode.config.loading import CONFIG_FILE, data_directory, load
 from p2pnode.config.privacy import Private
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, ErrorCode
-from tests.p2pnode.config.test_invitation import ONE
 from tests.support import letters
 from tests.support.errors import raises
+from tests.support.invitations import ONE
 
 PEER = "12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X"
 ADDRESS = f"/ip4/192.0.2.7/tcp/4001/p2p/{PEER}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import string
 from collections.abc import Callable
 from dataclasses import replace
@@ -33,9 +32,8 @@ from p2pnode.protocols.wire.members import SKEW_S_MAX, USES_MAX
 from p2pnode.protocols.wire.messages import Contact
 from tests.support import letters
 from tests.support.errors import raises
-from tests.support.invitations import UNSIGNED
+from tests.support.invitations import ONE, PEER, UNSIGNED, broken
 
-PEER = Identity(b"p" * 32).peer
 RELAY_ID = "12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X"
 RELAY = f"/ip4/198.51.100.9/tcp/4001/p2p/{RELAY_ID}/p2p-circuit"
 ADDRESSES = [
@@ -45,18 +43,6 @@ ADDRESSES = [
     RELAY,
     "/memory/3",
 ]
-SIGNED = random.Random(1).randbytes(64)
-ONE = Invitation(
-    "greenhouse",
-    b"swarm-id",
-    PEER,
-    ("/ip4/192.0.2.7/tcp/4001",),
-    1_800_000_000,
-    b"sixteen is a key",
-    b"sixteen secrets!",
-    20,
-    SIGNED,
-)
 ALPHABET = "".join(sorted(set(string.ascii_letters + string.digits) - set("0OIl")))
 
 names = st.text(letters.VISIBLE, min_size=1, max_size=16)
@@ -122,11 +108,6 @@ AROUND = [
     "/{}/",
     "{} (it lasts for 7 days)",
 ]
-
-
-def broken(text: str, width: int, separator: str) -> str:
-    """Wrap the text at `width` characters, as a mail program does."""
-    return separator.join(text[start : start + width] for start in range(0, len(text), width))
 
 
 changes = st.one_of(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -27,7 +26,7 @@ from tests.p2pnode.integrations.frameworks import (
     training_arguments,
 )
 from tests.support.errors import raises
-from tests.support.scripts import end_well, forked, invitation_of
+from tests.support.scripts import Fit, invitation_of, run_in_processes
 from tests.support.sites import ALONE, Captured, Site, at_once
 from tests.support.threads import in_thread
 from tests.virtual.inline import InlineLab
@@ -38,7 +37,6 @@ SAMPLES = {"ann": 320, "bob": 112}
 BATCH_SIZE = 16
 EPOCHS_MAX = 30
 GAIN_MIN = 0.02  # A smaller decrease of the loss counts as a plateau.
-RESULT_FILE = "result.json"
 
 
 def make_data(member: str, *, seed: int) -> tuple[Tensor, Tensor]:
@@ -169,25 +167,6 @@ def fit_transformers(
         "final": ours.outcome.digest,
         "is_final": ours.outcome.is_final,
     }
-
-
-Fit = Callable[..., dict[str, Any]]
-
-
-def run_member(fit: Fit, directory: Path) -> None:
-    (directory / RESULT_FILE).write_text(json.dumps(fit(directory)))
-
-
-def run_in_processes(fit: Fit, directory: Path) -> list[dict[str, Any]]:
-    """Return the results of Ann and Bob, who run in two processes."""
-    ann = directory / "ann"
-    bob = directory / "bob"
-    with forked(run_member, fit, ann, output=directory / "ann.out") as first:
-        invitation = invitation_of(ann / "node", first)
-        output = directory / "bob.out"
-        with forked(run_member, fit, bob, output=output, P2PNODE_JOIN=invitation) as second:
-            end_well([*first, *second])
-    return [json.loads((member / RESULT_FILE).read_text()) for member in (ann, bob)]
 
 
 def run_both(fit: Callable[[Path], Any], lab: InlineLab) -> list[Any]:

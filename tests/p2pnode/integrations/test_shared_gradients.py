@@ -21,7 +21,7 @@ from tests.p2pnode.integrations.frameworks import (
     needs_frameworks,
     training_arguments,
 )
-from tests.p2pnode.integrations.test_joint_decisions import Fit, run_in_processes
+from tests.support.scripts import Fit, run_in_processes
 from tests.support.sites import ALONE, weights_of
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore"), needs_frameworks]

@@ -21,48 +21,19 @@ from p2pnode.learning.hooks.games import GAME_TURNS, TURN_STEPS_MAX
 from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
 from p2pnode.learning.sharing import select_shared
 from p2pnode.protocols.encoding.tensors import state_of
-from tests.p2pnode.loop.test_opacus import private_loop
-from tests.p2pnode.tasks.training.test_dp_sgd import steps_of, task_of
 from tests.support.gpu import gpu_process, record_traffic
+from tests.support.privacy import private_loop, steps_of, task_of
+from tests.support.slope import RATE, SLOPE, Slope, half_correction, train
 
-RATE = 2.0**-6
-SLOPE = torch.tensor([0.5, -0.5, -0.5, 0.5])
 ADAPTIVE_REST = torch.zeros_like(SLOPE)
 TURNS = 3 * GAME_TURNS
 
 Watch = Callable[..., OptimizerHook]
 
 
-class Slope(nn.Module):
-    """Its loss has the constant gradient `SLOPE`, so a full correction stops it."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.weight = nn.Parameter(torch.zeros(len(SLOPE)))
-
-    def forward(self, inputs: Tensor = SLOPE) -> Tensor:
-        return (inputs.to(self.weight) @ self.weight[:, None]).mean()
-
-
 class Subclass(SGD):
     def step(self, closure: Any = None) -> Any:
         return super().step(closure)
-
-
-def half_correction() -> Correction:
-    """Return what halves the steps of a `Slope` under plain SGD."""
-    return Correction({"weight": -RATE * SLOPE / 2})
-
-
-def train(model: nn.Module, optimizer: Optimizer, steps: int = 1) -> Tensor:
-    """Return how far the last step has moved the first parameter."""
-    weight = next(model.parameters()).detach()
-    for _ in range(steps):
-        before = weight.clone()
-        optimizer.zero_grad()
-        model().backward()
-        optimizer.step()
-    return weight - before
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from p2pnode.protocols.encoding.traits import describe_differences, select_trait
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import ModelTraits, Trait
-from tests.p2pnode.loop.test_swarm import ALONE
+from tests.support.sites import ALONE
 from tests.support.waiting import wait_for
 
 Pair = Callable[[], tuple[nn.Module, nn.Module]]

@@ -19,7 +19,7 @@ from p2pnode.protocols.sparse.stride import FIRST_ROUNDS, PERSISTENT_DROPS, STRI
 from p2pnode.protocols.sparse.sync_interval import FRAGMENTS_MAX, ROUND_STEPS
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
-from tests.p2pnode.loop import test_fragments as large
+from tests.p2pnode.loop import fragments as large
 from tests.support import hosts
 from tests.support.sparse_loop import Loop, TableLoop, treat_models_as_large
 

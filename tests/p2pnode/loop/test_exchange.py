@@ -28,7 +28,7 @@ from p2pnode.protocols.api.jobs import Apply, Fingerprint, SaveSum, TakeSteps
 from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.storage.directory import BUDGET_FILE
-from tests.p2pnode.loop.test_drift_correction import ADAM, Pair
+from tests.p2pnode.loop.quadratics import ADAM, Pair
 from tests.support.sites import Site, train_until
 from tests.support.sparse_loop import Loop
 from tests.support.threads import in_thread

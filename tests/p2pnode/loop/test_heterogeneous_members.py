@@ -22,10 +22,10 @@ from torch.nn.functional import interpolate
 
 import p2pnode
 from p2pnode.tasks.digits import digits
-from tests.p2pnode.loop.test_scripts import EXAMPLES
 from tests.support.scripts import end_well, forked, invitation_of, run_interruptibly
 from tests.support.waiting import wait_for
 
+EXAMPLES = Path(__file__).parents[3] / "examples" / "loops"
 CLASSES = 4
 GAIN_MIN = 0.15
 

@@ -9,7 +9,7 @@ import pytest
 from safetensors.torch import load_file
 
 from p2pnode.monitoring.client import ask
-from tests.p2pnode.loop.test_runs import Member
+from tests.p2pnode.loop.joining import Member
 from tests.support.sites import Site
 from tests.support.waiting import wait_for
 

@@ -14,7 +14,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode.errors import ErrorCode
-from tests.p2pnode.loop.test_any_model import learn_all_classes, learn_one_parity
+from tests.p2pnode.loop.joining import learn_all_classes, learn_one_parity
 from tests.support.device_sessions import CLASSES, FEATURES, table
 from tests.support.errors import raises
 from tests.support.gpu import gpu_process, record_traffic

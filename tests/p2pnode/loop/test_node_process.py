@@ -19,12 +19,12 @@ import p2pnode
 from p2pnode.errors import ErrorCode, NotRunning, P2PNodeError
 from p2pnode.ipc.calls import CALLS, CreateInvitation, ReadStatus, SaveCheckpoint, StartNode
 from p2pnode.ipc.codec import LENGTH_BYTES, decode_frame, decode_named, encode_frame
-from p2pnode.loop import node_process
 from p2pnode.loop.node_process import NodeProcess, load_settings
 from p2pnode.monitoring.client import ask
 from p2pnode.node.persistence.last_start import read_last_start
 from p2pnode.storage.directory import LOG_FILE
 from p2pnode.storage.lock import lock_holder
+from tests.p2pnode.loop.joining import replace_node_program, spawn
 from tests.support.errors import raises
 from tests.support.processes import environment
 from tests.support.sites import ALONE, Site, network, real_nodes
@@ -42,17 +42,6 @@ if os.fork() == 0:
     os._exit(0)
 os.kill(os.getpid(), 9)
 """
-
-
-def replace_node_program(source: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make each `NodeProcess` run `source`."""
-    (directory / "other_node.py").write_text(source)
-    monkeypatch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
-    monkeypatch.setattr(node_process, "PROGRAM", "other_node")
-
-
-def spawn(directory: Path, **config: object) -> NodeProcess:
-    return NodeProcess(load_settings(directory, "greenhouse", None, ALONE | config))
 
 
 @pytest.fixture

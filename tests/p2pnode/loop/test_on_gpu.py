@@ -12,7 +12,7 @@ import torch
 from p2pnode.ipc.messages import SaveModel
 from p2pnode.protocols.api.jobs import Fingerprint
 from p2pnode.protocols.encoding.streamed import are_equal
-from tests.p2pnode.loop.test_fragments import make_pair, train
+from tests.p2pnode.loop.fragments import make_pair, train
 from tests.support.gpu import GpuProcess, gpu_process, record_traffic
 from tests.support.sparse_loop import treat_models_as_large
 

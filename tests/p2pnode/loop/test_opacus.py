@@ -9,14 +9,12 @@ from bisect import bisect
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
-from itertools import chain, islice, repeat
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
 
 import p2pnode
 from p2pnode.errors import ErrorCode
@@ -24,6 +22,7 @@ from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.privacy.loop_budget import LoopBudget, find_step_counter
 from p2pnode.protocols.api.jobs import PrivacySpent
 from tests.support.errors import raises
+from tests.support.privacy import make_steps, private_loop
 from tests.support.sites import Captured, Site
 from tests.support.waiting import wait_for
 
@@ -31,28 +30,6 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward hook"),
 ]
-
-
-def private_loop(norm: nn.Module | None = None, **options: Any) -> tuple[Any, ...]:
-    from opacus import PrivacyEngine
-
-    torch.manual_seed(0)
-    model = nn.Linear(8, 2) if norm is None else nn.Sequential(norm, nn.Linear(8, 2))
-    engine = PrivacyEngine(accountant="rdp")
-    loader = DataLoader(
-        TensorDataset(torch.randn(640, 8), torch.arange(640) % 2),
-        32,
-        generator=torch.Generator().manual_seed(0),
-    )
-    optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    return engine, *engine.make_private(
-        module=model,
-        optimizer=optimizer,
-        data_loader=loader,
-        noise_multiplier=1.5,
-        max_grad_norm=1,
-        **options,
-    )
 
 
 def epsilon_after(steps: int) -> float:
@@ -121,17 +98,6 @@ def test_a_loop_whose_steps_cannot_be_counted_is_refused(ann: Site) -> None:
     loop = private_loop(poisson_sampling=False)
     with raises(ErrorCode.PRIVACY_UNSUPPORTED, "poisson_sampling"):
         ann.join(math.inf, loop[1])
-
-
-def make_steps(
-    loop: tuple[Any, ...], count: int, after: Callable[[], object] = lambda: None
-) -> None:
-    _, model, optimizer, loader = loop
-    for inputs, labels in islice(chain.from_iterable(repeat(loader)), count):
-        optimizer.zero_grad()
-        nn.functional.cross_entropy(model(inputs), labels).backward()  # type: ignore[no-untyped-call]
-        optimizer.step()
-        after()
 
 
 def test_a_privacy_budget_holds_across_runs(ann: Site) -> None:

@@ -31,9 +31,9 @@ from p2pnode.loop.stepping import RUN_HAS_ENDED
 from p2pnode.protocols.rounds.planned.progress import MEAN_VALUES_MAX
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from p2pnode.storage.lock import lock_holder
-from tests.p2pnode.loop.test_opacus import make_steps, private_loop
 from tests.support.commands import command
 from tests.support.errors import raises
+from tests.support.privacy import make_steps, private_loop
 from tests.support.ranks import finish_rank, gathered, run_job, start_rank
 from tests.support.scripts import forked, kill_with_node
 from tests.support.sites import (

@@ -21,11 +21,12 @@ import p2pnode
 from p2pnode import AlertCode, OutcomeReason
 from p2pnode.errors import ErrorCode, P2PNodeError
 from p2pnode.loop.planned import RESULT_REPEATED
-from p2pnode.monitoring.client import ask, fetch_status
+from p2pnode.monitoring.client import ask
 from p2pnode.status.holdup import GET_FINAL_MODEL, HoldupCause
-from tests.p2pnode.loop.test_opacus import make_steps, private_loop
+from tests.p2pnode.loop.joining import wait_for_cause
 from tests.support.commands import command
 from tests.support.errors import raises
+from tests.support.privacy import make_steps, private_loop
 from tests.support.processes import ROOT
 from tests.support.scripts import end_well, forked, invitation_of, kill_with_node
 from tests.support.sites import (
@@ -47,15 +48,6 @@ from tests.support.waiting import COME_S, wait_for
 pytestmark = pytest.mark.long
 
 PLAN = 100
-
-
-def wait_for_cause(site: Site, cause: HoldupCause) -> str:
-    def find() -> str:
-        holdup = fetch_status(site.directory, COME_S).holdup
-        return str(holdup) if holdup and holdup.cause is cause else ""
-
-    wait_for(find, f"the wait of {site.name}")
-    return find()
 
 
 def test_repeated_steps_never_reach_the_shared_model(

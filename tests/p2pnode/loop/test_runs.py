@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
 from unittest.mock import ANY, AsyncMock
 
 import pytest
@@ -19,46 +16,16 @@ from torch import nn
 import p2pnode
 from p2pnode import AlertCode
 from p2pnode.cli.node.rollback import order_rollback
-from p2pnode.errors import ErrorCode, NotRunning
+from p2pnode.errors import ErrorCode
 from p2pnode.metadata.source import MetadataSource
 from p2pnode.monitoring.client import ask
+from tests.p2pnode.loop.joining import Member, is_choosing
 from tests.support.errors import raises
-from tests.support.sites import ALONE, Site, at_once, real_nodes, take_step
+from tests.support.sites import ALONE, Site, at_once, real_nodes
 from tests.support.threads import in_thread
 from tests.support.waiting import COME_S, wait_for
 
 pytestmark = pytest.mark.long
-
-
-@dataclass
-class Member:
-    """A person who starts a script again and again. Its one weight moves toward a target."""
-
-    directory: Path
-    invitation: str | None = None
-    swarm: Any = None
-
-    def join(self, start: float = 0.0, *, width: int = 1, **options: Any) -> p2pnode.Swarm:
-        model = nn.Linear(width, 1, bias=False)
-        nn.init.constant_(model.weight, start)
-        self.swarm = p2pnode.join(
-            model,
-            "study",
-            invitation=self.invitation,
-            data_dir=self.directory,
-            config=ALONE | {"name": self.directory.name},
-            **{"steps": math.inf, "timeout_s": COME_S} | options,
-        )
-        return self.swarm
-
-    @property
-    def weight(self) -> float:
-        return float(self.swarm.model.weight.detach().mean())
-
-    def train(self, target: float, steps: int = 30) -> None:
-        optimizer = torch.optim.SGD(self.swarm.model.parameters(), 0.1)
-        for _ in range(steps):
-            take_step(self.swarm, optimizer, (self.swarm.model.weight - target).square().sum())
 
 
 @pytest.fixture
@@ -197,12 +164,6 @@ def test_members_meet_in_a_fresh_run_after_a_trial_and_a_new_model(
     assert first.run.id == second.run.id
     assert ann.weight == bob.weight
     assert ann.weight in (0.25, 0.5)
-
-
-def is_choosing(directory: Path) -> bool:
-    with suppress(NotRunning):
-        return ask(directory, {"do": "status"})["joining"] is not None
-    return False
 
 
 def test_members_meet_although_only_one_has_finished(ann: Member, bob: Member) -> None:

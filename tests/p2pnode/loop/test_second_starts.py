@@ -30,11 +30,10 @@ from tests.p2pnode.integrations.frameworks import (
     needs_frameworks,
     training_arguments,
 )
-from tests.p2pnode.loop.test_opacus import make_steps, private_loop
-from tests.p2pnode.loop.test_restarts import wait_for_cause
-from tests.p2pnode.loop.test_runs import is_choosing
+from tests.p2pnode.loop.joining import is_choosing, wait_for_cause
 from tests.support.commands import command
 from tests.support.errors import raises
+from tests.support.privacy import make_steps, private_loop
 from tests.support.processes import ROOT
 from tests.support.scripts import invitation_of
 from tests.support.sites import (

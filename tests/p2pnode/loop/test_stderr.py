@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 import p2pnode
-from p2pnode.config.invitation import Invitation, encode, find_invitations
+from p2pnode.config.invitation import find_invitations
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.calls import Notice
 from p2pnode.ipc.codec import encode_frame
@@ -28,15 +28,14 @@ from p2pnode.loop.change_watch import (
 )
 from p2pnode.loop.joining import JOIN_VARIABLE, find_invitation
 from p2pnode.loop.sessions.metrics import METRICS_MAX, ReportedMetrics
-from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.storage import history
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.store import Store
-from tests.p2pnode.loop.test_node_process import replace_node_program, spawn
+from tests.p2pnode.loop.joining import replace_node_program, spawn
 from tests.support.commands import command
 from tests.support.errors import raises
-from tests.support.invitations import UNSIGNED
-from tests.support.processes import SOMEBODY, environment
+from tests.support.invitations import INVITATION
+from tests.support.processes import environment
 from tests.support.sites import (
     ALONE,
     INPUTS,
@@ -50,9 +49,6 @@ from tests.support.sites import (
 from tests.support.sparse_loop import disable_stride_limit
 from tests.support.waiting import wait_for
 
-INVITATION = encode(
-    Invitation("greenhouse", b"swarm-id", peer_from_text(SOMEBODY), (), 2**31, **UNSIGNED)
-)
 NEVER_CLOSED = f"""
 import sys, torch, p2pnode
 model = torch.nn.Linear(4, 2)

@@ -17,9 +17,9 @@ from p2pnode.status.alerts import AlertCode
 from p2pnode.status.network import Reach
 from p2pnode.status.reach import ACROSS_NETWORKS
 from p2pnode.storage.lock import lock_holder
-from tests.p2pnode.network.libp2p.test_hole_punching import LISTEN, Town, needs_rights
 from tests.support.commands import command
 from tests.support.nat_lab import CONE, HOME, PUBLIC, SYMMETRIC, Place, lab
+from tests.support.nat_town import LISTEN, Town, needs_rights
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.third_party, needs_rights]

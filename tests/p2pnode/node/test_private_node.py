@@ -31,12 +31,12 @@ from p2pnode.status.node import NodeState, NodeStatus
 from p2pnode.status.serialization import from_json
 from p2pnode.storage.directory import BUDGET_FILE
 from p2pnode.tasks.digits import digits
-from tests.p2pnode.tasks.training.test_dp_sgd import by_accountant
 from tests.support.daemons import Daemon
 from tests.support.forked_daemons import ForkedDaemon
 from tests.support.memory_transport import MemoryTransport
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
+from tests.support.privacy import by_accountant
 from tests.support.waiting import until
 
 

@@ -6,7 +6,6 @@ import asyncio
 import json
 import logging
 import re
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +19,6 @@ from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
 from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.protocols.sparse.stride import PERSISTENT_DROPS
-from p2pnode.status.alert_rules import derive_alerts
 from p2pnode.status.alerts import AlertCode, AlertLog, AlertTracker
 from p2pnode.status.node import MemberStatus, NodeStatus
 from p2pnode.status.reach import ACROSS_NETWORKS
@@ -30,21 +28,12 @@ from p2pnode.storage.history import NEWEST
 from tests.support.commands import command
 from tests.support.processes import ROOT
 from tests.support.runs import run_directory
+from tests.support.statuses import BOB, REFUSAL, REFUSED, dropping_status, status_with
 from tests.support.waiting import wait_for
 
 CAP = {"used": 9, "limit": 10, "state": "free", "until": "midnight"}
 PRIVACY = {"text": "epsilon 3", "epsilon": 3, "epsilon_max": 3, "delta": 1e-5}
-REFUSAL = {
-    "peer_id": "b",
-    "name": "bob",
-    "kind": "handshake",
-    "reason": "another swarm",
-    "hints": ["use the same swarm"],
-    "seconds_ago": 1,
-}
-BOB: dict[str, Any] = {"id": "b", "name": "bob"}
 VISITOR = BOB | {"run": "fold-2", "text": "bob is in the run 'fold-2'"}
-REFUSED = BOB | {"difference": "base learning rate is 0.3, but ann has started the run with 0.01"}
 
 
 def planning(member: str, plan: int) -> dict[str, Any]:
@@ -150,11 +139,6 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
 }
 
 
-def status_with(**fields: Any) -> NodeStatus:
-    status = from_json(NodeStatus, {"state": "running", "peer_id": "alice", "peers": 1, **fields})
-    return replace(status, alerts=derive_alerts(status))
-
-
 def test_a_healthy_or_starting_node_has_no_alerts() -> None:
     assert status_with(uptime_s=1e6).alerts == ()
     assert status_with(peers=0, uptime_s=20.0).alerts == ()
@@ -255,10 +239,6 @@ def test_each_reason_for_holding_back_is_a_new_alert() -> None:
     for reason in HoldReason:
         raised, _ = tracker.update(status_with(ledger={"held_back": reason.value}).alerts)
         assert [alert.subject for alert in raised] == [reason.value]
-
-
-def dropping_status(consecutive_drops: int) -> NodeStatus:
-    return status_with(strides={"dropped_rounds": 100, "consecutive_drops": consecutive_drops})
 
 
 def test_dropped_rounds_raise_an_alert_only_while_they_persist() -> None:

@@ -36,7 +36,7 @@ from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.lock import InUseError
 from p2pnode.storage.store import Store
-from tests.p2pnode.network.access.test_policy import ban
+from tests.support.access import ban
 from tests.support.checkpoints import Desk, desk, model  # noqa: F401 - a fixture
 from tests.support.errors import raises
 from tests.support.waiting import COME_S, until

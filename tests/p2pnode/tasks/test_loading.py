@@ -18,7 +18,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
-from torch.nn.functional import cross_entropy, mse_loss
+from torch.nn.functional import mse_loss
 from torch.utils.data import TensorDataset
 
 from p2pnode.errors import ErrorCode
@@ -28,22 +28,10 @@ from p2pnode.tasks.partition import SHARD_SAMPLES_MIN, SPLITS, Indices, cache_pa
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.user_code.task_names import to_task_spec
 from tests.support.errors import raises
+from tests.support.tasks import a_task
 
 SCALARS_CONFIG = ScalarsConfig(lr=1e-2, epsilon=1e-3, scale=4.0)
 DIGIT_LABELS = np.arange(1437) % 10
-
-
-def a_task(**changes: object) -> Task:
-    inputs = torch.randn(12, 4)
-    targets = torch.arange(12) % 3
-    fields = {
-        "model": nn.Linear(4, 3),
-        "train_data": (inputs, targets),
-        "test_data": (inputs, targets),
-        "loss": cross_entropy,
-        "optimizer": lambda parameters: torch.optim.SGD(parameters, 0.1),
-    }
-    return Task(**{**fields, **changes})  # type: ignore[arg-type]
 
 
 def make_task(shard: Shard) -> Task:

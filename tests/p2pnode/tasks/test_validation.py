@@ -15,8 +15,8 @@ from p2pnode.tasks.evaluation import placed
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.metrics import accuracy
 from p2pnode.tasks.task import Shard
-from tests.p2pnode.tasks.test_loading import a_task
 from tests.support.errors import raises
+from tests.support.tasks import a_task
 
 X = torch.randn(12, 4, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(12) % 3

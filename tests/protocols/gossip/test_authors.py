@@ -5,7 +5,6 @@ from __future__ import annotations
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.gossip.offers import PENALTY_BAD_OFFER
-from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Neighbor, RecordKind, Records, Want
 from tests.support.core import (
     SIZE,
@@ -14,16 +13,13 @@ from tests.support.core import (
     bench_with,
     digest_of,
     identity,
+    merged,
     offer_of,
     roster_of,
 )
 
 ATTACKER = 1
 HONEST = 2
-
-
-def merged(effects: list[fx.Effect]) -> set[Digest]:
-    return {model.digest for merge in Bench.of(fx.Merge, effects) for model in merge.inputs}
 
 
 def test_offer_from_non_member_is_ignored_until_its_admission() -> None:

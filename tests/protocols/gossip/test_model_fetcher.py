@@ -12,8 +12,7 @@ from p2pnode.protocols.gossip.local_model import PENALTY_BAD_MODEL
 from p2pnode.protocols.gossip.versions import PENALTY_EQUIVOCATED
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Gone, RecordKind, Records, Want
-from tests.protocols.gossip.test_authors import merged
-from tests.support.core import Bench, ban, bench_with, digest_of, offer_of, roster_of
+from tests.support.core import Bench, ban, bench_with, digest_of, merged, offer_of, roster_of
 
 # --- penalties ------------------------------------------------------------------------------------
 

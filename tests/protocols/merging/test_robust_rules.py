@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from p2pnode.protocols.merging import rule_named
-from tests.protocols.merging.test_rules import single
+from tests.support.merging import single
 
 ROBUST = (
     "NearestNeighbors",

@@ -13,11 +13,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
-from p2pnode.protocols.encoding.tensors import Role, Schema, TensorSpec
 from p2pnode.protocols.merging import RULES, rule_named
 from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.protocols.merging.mean import Mean
 from p2pnode.protocols.merging.variance_corrected import VarianceCorrected, moments
+from tests.support.merging import single
 
 FLOATS = [torch.float32, torch.bfloat16, torch.float16, torch.float64]
 EPS = {dtype: torch.finfo(dtype).eps for dtype in FLOATS}
@@ -32,14 +32,6 @@ each_dtype = pytest.mark.parametrize("dtype", FLOATS, ids=str)
 examples = settings(deadline=None, max_examples=8)
 weights = st.floats(1e-300, 1e300)
 Situation = tuple[list[Tensor], list[float]]
-
-
-def single(rule: MergeRule, tensors: Sequence[Tensor], amounts: Sequence[float] = ()) -> Tensor:
-    """Merge models of one tensor. The first is the local model."""
-    models = [{"t": tensor} for tensor in tensors]
-    (weight, local), *received = zip(amounts or [1.0] * len(models), models, strict=True)
-    schema = Schema((TensorSpec("t", tuple(tensors[0].shape), tensors[0].dtype, Role.WEIGHT),))
-    return rule.merge(schema, local, weight, received)["t"]
 
 
 @st.composite

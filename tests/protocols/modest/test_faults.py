@@ -27,7 +27,6 @@ from p2pnode.protocols.modest.messages import (
     SignedHeartbeat,
     SignedRound,
     sign_heartbeat,
-    sign_round,
 )
 from p2pnode.protocols.modest.mode import ModestMode
 from p2pnode.protocols.modest.model_cache import CACHED_MODELS_MAX
@@ -40,28 +39,14 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Message, Ping, Pong
+from tests.protocols.modest.signed_rounds import ATTACKER, signed_round
 from tests.support.core import SCOPE, SIZE, Bench, digest_of, identity, offer_of
 from tests.support.core_tables import check_tables
 from tests.support.fake_nodes import fake_swarm
 from tests.support.swarm import Swarm
 
-ATTACKER = 1
 FRIEND = 2
 ME = identity(0).peer
-
-
-def signed_round(author: int = ATTACKER, **fields: object) -> SignedRound:
-    """Return a round signed by the attacker, or by another author."""
-    usual = {
-        "number": 5,
-        "attempt": 0,
-        "share": NUM_POSITIONS,
-        "base": digest_of("base"),
-        "size": SIZE,
-        "age": 10,
-        "branches": (Branch(b"abcd", 5),),
-    }
-    return sign_round(identity(author), SCOPE, Round(identity(author).peer, **(usual | fields)))  # type: ignore[arg-type]
 
 
 def beat_of(signed: SignedRound, number: int) -> SignedHeartbeat:

@@ -41,7 +41,7 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
-from tests.protocols.modest.test_faults import signed_round
+from tests.protocols.modest.signed_rounds import signed_round
 from tests.support.core import bench_with, digest_of, identity
 from tests.support.fake_nodes import fake_swarm
 from tests.support.swarm import Swarm

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from hashlib import sha256
 
 import numpy as np
@@ -24,29 +23,13 @@ from p2pnode.protocols.sparse.code import (
 )
 from p2pnode.protocols.sparse.quantization import decode
 from p2pnode.protocols.sparse.scales import SCALES_MAX, Scale
+from tests.support.sparse_entries import drawn, largest_entry
 
 CPU = torch.device("cpu")
 SIZES = [1, 17, 4096, 4097, 9_999, 10_000, SLICE, SLICE + 1, 25_450, 64 * SLICE, 1_775_234]
 # Digest of entries that `drawn` returns for 25,450 parameters. Machines that disagree on it end up
 # with different models.
 GOLDEN = "94481209be78d90c4b17163abd06a81a9a62d5780df0e995ceef46687a97764d"
-
-
-def drawn(
-    code: SparseCode, count: int = 1, *, seed: int = 0, scales: Sequence[Scale] = ()
-) -> bytes:
-    """Return random entries. Their half bytes include those that no honest author writes."""
-    rng = np.random.default_rng(seed)
-    blocks = rng.integers(0, 256, (count, code.blocks, 1 + code.columns // 2), np.uint8)
-    blocks[:, :, 0] %= code.levels
-    return code.entries(UpdateHeader(samples=600, steps=30), blocks, [scales] * count)
-
-
-def largest_entry(code: SparseCode, half_byte: int = 1) -> bytes:
-    """Return an entry at the highest level, with this half byte in every column."""
-    blocks = np.full((1, code.blocks, 1 + code.columns // 2), 0x11 * half_byte, np.uint8)
-    blocks[:, :, 0] = code.levels - 1
-    return code.entries(UpdateHeader(), blocks)
 
 
 @pytest.mark.parametrize("parameters", [*SIZES, 10**9])

@@ -11,9 +11,10 @@ from p2pnode.protocols.sparse.model import UNIT, Portion
 from p2pnode.protocols.sparse.quantization import decode
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
-from tests.protocols.sparse.test_code import CPU, largest_entry
 from tests.support.learners import sparse_model_of
+from tests.support.sparse_entries import largest_entry
 
+CPU = torch.device("cpu")
 AUTHORS = [PeerId(bytes([letter]) * 32) for letter in b"abcd"]
 HEADER = UpdateHeader()
 HALF = Portion(share=0.5)

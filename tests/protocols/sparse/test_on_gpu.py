@@ -13,10 +13,10 @@ from p2pnode.protocols.sparse.model import Portion
 from p2pnode.protocols.sparse.quantization import decode, dequantize, quantize
 from p2pnode.protocols.sparse.scales import SHIFT_MAX, Scale
 from p2pnode.protocols.wire.identity import PeerId
-from tests.protocols.sparse.test_code import drawn
 from tests.support.emulated_cuda import CPU, GPU, Traffic
 from tests.support.gpu import GpuProcess, gpu_process, record_traffic
 from tests.support.learners import FlatModel, sparse_model_of
+from tests.support.sparse_entries import drawn
 
 pytestmark = pytest.mark.realtime
 

@@ -20,9 +20,9 @@ from p2pnode.protocols.sparse.quantization import decode
 from p2pnode.protocols.sparse.scales import SCALE, SCALES_MAX, SHIFT_MAX, Scale, pack_scales
 from p2pnode.protocols.wire.entries import EntryRange, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.limits import LAPTOP
-from tests.protocols.sparse.test_code import drawn
 from tests.support.learners import FlatModel, sparse_model_of
 from tests.support.ledgers import SCOPE, compact_to, identity, log_of, vector_of
+from tests.support.sparse_entries import drawn
 
 CPU = torch.device("cpu")
 HEADER = UpdateHeader()

@@ -12,14 +12,9 @@ from numpy.typing import NDArray
 from p2pnode.protocols.spsa.directions import ALIGNMENT, direction_bits, direction_key, perturbed
 from p2pnode.protocols.wire.identity import PeerId
 from tests.golden import directions as golden
+from tests.protocols.spsa.reference import signs
 
 KEY = direction_key(bytes(16), PeerId(bytes(32)), 0)
-
-
-def signs(key: bytes, first: int, count: int) -> NDArray[np.int64]:
-    """Reference implementation of a direction as ±1."""
-    bits = direction_bits(key, first, count)[:, None] >> np.arange(8) & 1
-    return 2 * bits.reshape(-1)[:count] - 1
 
 
 def test_golden_directions() -> None:

@@ -18,7 +18,7 @@ from p2pnode.protocols.spsa.directions import direction_key
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
-from tests.protocols.spsa.test_directions import signs
+from tests.protocols.spsa.reference import signs
 
 SWARM = bytes(range(16))
 AUTHORS = [PeerId(bytes([i]) * 32) for i in range(1, 4)]

@@ -20,7 +20,7 @@ from p2pnode.protocols.spsa.directions import direction_key, unpacked
 from p2pnode.protocols.spsa.sums import GROUP, Sums
 from p2pnode.protocols.wire.identity import PeerId
 from tests.golden import directions as golden
-from tests.protocols.spsa.test_directions import signs
+from tests.protocols.spsa.reference import signs
 from tests.support.ledgers import sum_of
 
 KEYS = [direction_key(bytes(16), PeerId(bytes(32)), step) for step in range(400)]

@@ -38,7 +38,7 @@ from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
 from p2pnode.status.network import AccessState
 from p2pnode.storage.directory import KEY_FILE, prepare_directory
 from p2pnode.storage.store import Store
-from tests.p2pnode.network.access.test_policy import sync_roster
+from tests.support.access import sync_roster
 from tests.support.errors import raises
 from tests.support.invitations import UNSIGNED
 from tests.support.processes import p2pnode

@@ -18,19 +18,13 @@ from p2pnode.network.access import keyring
 from p2pnode.network.access.keyring import KEYS_MAX, Key, Keyring, create_keyring
 from p2pnode.network.access.policy import Access, AccessChange
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, OpenAdmission
-from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId
-from p2pnode.protocols.wire.members import (
-    MEMBERSHIP_DECODERS,
-    SKEW_S_MAX,
-    Invite,
-    sign_creator_admission,
-    sign_invite,
-)
-from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
+from p2pnode.protocols.wire.members import SKEW_S_MAX, Invite, sign_creator_admission, sign_invite
+from p2pnode.protocols.wire.messages import RecordKind
 from p2pnode.status.link_failures import LinkFailure
 from p2pnode.status.network import AccessState
+from tests.support.access import ban, sync_roster, take
 
 NOW = 1_800_000_000.0
 numbers = itertools.count(1)
@@ -83,31 +77,6 @@ def make_access(
 def admit(member: Access, peer: PeerId, invite: Invite, ticket: bytes) -> None:
     record = member.roster.admission(member.identity, peer, invite, ticket, member._clock())
     take(member, RecordKind.ADMISSION, [record] if record else [])
-
-
-def take(member: Access, kind: RecordKind, records: list[SignedRecord]) -> None:
-    fresh, fault = member.roster.add(kind, records)
-    assert fault is None
-    for record, content in fresh:
-        member.recorded(StoreRecord(kind, record, content))
-
-
-def sync_roster(source: Access, *others: Access) -> None:
-    """Copy the roster records of `source` to `others`."""
-    for other, kind in itertools.product(others, MEMBERSHIP_DECODERS):
-        take(
-            other,
-            kind,
-            [held.signed for held in source.roster.records_for(kind, other.peer).values()],
-        )
-
-
-def ban(member: Access, peer: PeerId, *others: Access) -> bytes:
-    """Ban `peer`, inform `others`, and return the swarm's new key."""
-    secret = member.keyring.new_key().encode()
-    take(member, RecordKind.BAN, [member.roster.ban(member.identity, peer, secret)])
-    sync_roster(member, *others)
-    return secret
 
 
 def creator(clock: Callable[[], float]) -> Access:

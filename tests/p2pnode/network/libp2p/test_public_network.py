@@ -19,9 +19,9 @@ from p2pnode.config.invitation import decode
 from p2pnode.status.alerts import AlertCode
 from p2pnode.status.link_failures import LinkFailure
 from p2pnode.storage.directory import METADATA_FILE
-from tests.p2pnode.network.libp2p.test_hole_punching import LISTEN, Town, links, through
 from tests.support import kubo, nat_lab
 from tests.support.nat_lab import CONE, SYMMETRIC, Place
+from tests.support.nat_town import LISTEN, Town, links, through
 from tests.support.processes import P2PNODE, P2PNODE_PLAIN
 from tests.support.runs import run_directory
 from tests.support.waiting import wait_for

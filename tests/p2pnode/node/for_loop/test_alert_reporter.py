@@ -24,8 +24,8 @@ from p2pnode.status import alerts
 from p2pnode.status.alert_rules import no_peers_alert
 from p2pnode.status.alerts import AlertCode, AlertLog
 from p2pnode.status.node import NodeStatus
-from tests.p2pnode.loop.test_stderr import INVITATION
-from tests.p2pnode.status.test_alerts import REFUSAL, REFUSED, dropping_status, status_with
+from tests.support.invitations import INVITATION
+from tests.support.statuses import REFUSAL, REFUSED, dropping_status, status_with
 
 
 class Loop:

@@ -10,8 +10,7 @@ import torch
 
 from p2pnode.protocols.encoding import AUTO, ENCODINGS, PLAIN, encoding_named, settled
 from p2pnode.protocols.encoding.tensors import state_of
-from tests.p2pnode.tasks.runner.test_session import blob, make_session
-from tests.support.learners import merge_blobs
+from tests.support.learners import blob, make_session, merge_blobs
 
 
 @pytest.mark.parametrize(

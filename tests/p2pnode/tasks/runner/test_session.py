@@ -16,7 +16,6 @@ from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import TensorDataset
 
 from p2pnode.errors import ConfigError
-from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.merging.permutation import chain_of, is_permutation_invariant, reordered
@@ -25,7 +24,7 @@ from p2pnode.storage.safetensors import extract
 from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.tasks.training import signals
-from tests.support.learners import merge_blobs
+from tests.support.learners import blob, make_session, merge_blobs
 from tests.support.schemas import plain_bytes
 
 ADAM = partial(torch.optim.Adam, lr=0.01)
@@ -91,13 +90,6 @@ def spectral(shard: Shard) -> Task:
     return Task(Spectral(), data, data, mse_loss, ADAM)
 
 
-def make_session(
-    directory: Path, task: str = "digits", at: tuple[Path, int] | None = None, **settings: object
-) -> TaskSession:
-    directory.mkdir(exist_ok=True)
-    return TaskSession(TrainerSettings(task, **{"init_seed": 7, **settings}), directory, last=at)  # type: ignore[arg-type]
-
-
 def make_members(
     directory: Path, task: str = "digits", *, count: int, **settings: Any
 ) -> Iterator[TaskSession]:
@@ -107,13 +99,6 @@ def make_members(
 
 def task_name(function: object) -> str:
     return f"{__name__}:{function.__name__}"  # type: ignore[attr-defined]
-
-
-def blob(node: TaskSession) -> tuple[Digest, Path]:
-    return (
-        node.offered.tree.digest,
-        node.offered.directory / node.offered.tree.digest.hex(),
-    )
 
 
 def write_peer_blob(directory: Path, content: bytes) -> tuple[Digest, Path]:

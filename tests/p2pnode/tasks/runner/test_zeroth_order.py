@@ -98,7 +98,7 @@ def test_task_without_a_config_is_refused(tmp_path: Path) -> None:
 
 def test_task_with_local_layers_is_refused(tmp_path: Path) -> None:
     with raises(ErrorCode.UNSUITABLE_MODE, "share"):
-        learner(tmp_path, "tests.p2pnode.tasks.training.test_sparse:local_head_task")
+        learner(tmp_path, "tests.support.tasks:local_head_task")
 
 
 def test_a_batch_ends_at_a_gradient_that_is_not_finite(tmp_path: Path) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Iterable
-from dataclasses import astuple, replace
+from collections.abc import Callable
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -20,19 +20,17 @@ from p2pnode.config.privacy import coarse
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
-from p2pnode.learning.privacy.budget import Budget, import_opacus, open_budget
+from p2pnode.learning.privacy.budget import Budget, open_budget
 from p2pnode.learning.privacy.randomness import unpredictable_generator
-from p2pnode.protocols.api.jobs import NoisySteps
 from p2pnode.storage import durable
 from p2pnode.tasks.devices import CPU
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.samples import Samples
-from p2pnode.tasks.training.dp_sgd import DpSgdSteps, resolve_private
+from p2pnode.tasks.training.dp_sgd import DpSgdSteps
 from tests.support.errors import raises
-
-CLIP = 0.1
+from tests.support.privacy import CLIP, by_accountant, steps_of, task_of
 
 
 class Centred(nn.Module):
@@ -124,38 +122,6 @@ def made_once() -> torch.optim.Optimizer:
     return torch.optim.SGD(mlp().parameters())
 
 
-def task_of(model: nn.Module, count: int = 16, **changes: Any) -> Task:
-    data = (
-        torch.randn(count, 4, generator=torch.Generator().manual_seed(1)),
-        torch.arange(count) % 3,
-    )
-    return replace(
-        Task(
-            model,
-            data,
-            data,
-            nn.functional.cross_entropy,
-            lambda parameters: torch.optim.SGD(parameters, 1.0),
-            16,
-        ),
-        **changes,
-    )
-
-
-def steps_of(task: Task, budget: Budget | None = None, **private: Any) -> DpSgdSteps:
-    budget = budget or Budget(
-        Private(**{"epsilon": 8, "steps": 10, "clip": CLIP, "lr_factor": 1, **private})
-    )
-    resolve_private(task, budget.private)
-    return DpSgdSteps(
-        task,
-        Samples.of(task, "train_data", CPU),
-        budget,
-        threading.Event(),
-        Heartbeat(),
-    )
-
-
 def moved_by(local: DpSgdSteps, steps: int = 1) -> torch.Tensor:
     before = nn.utils.parameters_to_vector(local.model.parameters()).detach().clone()
     assert math.isfinite(local.learn(steps, 0))
@@ -166,15 +132,6 @@ def test_steps_in_a_part_of_a_round_are_private_too() -> None:
     local = steps_of(task_of(mlp()), steps=3)
     local.advance(5, 0)
     assert local.steps == 3, "the budget ends them"
-
-
-def by_accountant(history: Iterable[NoisySteps], kind: str = "rdp") -> float:
-    import_opacus()
-    from opacus.accountants import create_accountant
-
-    accountant = create_accountant(kind)
-    accountant.history = list(map(astuple, history))
-    return float(accountant.get_epsilon(1e-5))
 
 
 def centered_batch(samples: list[Any]) -> tuple[torch.Tensor, torch.Tensor]:

@@ -22,19 +22,12 @@ from p2pnode.tasks.digits import digits
 from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.tasks.training.batch_feed import BatchError
-from tests.protocols.sparse.test_code import largest_entry
 from tests.support.errors import raises
 from tests.support.learners import flat_parameters, move
+from tests.support.sparse_entries import largest_entry
 from tests.support.tasks import make_task
 
 BATCH_NORM = f"{__name__}:batch_norm_task"
-
-
-def adam_task(shard: Shard) -> Task:
-    """Return a task whose optimizer moves all parameters about equally."""
-    return dataclasses.replace(
-        make_task(shard), optimizer=lambda parameters: torch.optim.Adam(parameters, 0.01)
-    )
 
 
 def wrapped_task(shard: Shard) -> Task:
@@ -224,13 +217,9 @@ def double_task(shard: Shard) -> Task:
     return dataclasses.replace(task, model=task.model.double(), **data)
 
 
-def local_head_task(shard: Shard) -> Task:
-    return dataclasses.replace(adam_task(shard), share=["0.weight", "0.bias"])
-
-
 @pytest.mark.parametrize("is_same_sum", [True, False])
 def test_restart_keeps_local_layers(tmp_path: Path, is_same_sum: bool) -> None:
-    task = f"{__name__}:local_head_task"
+    task = "tests.support.tasks:local_head_task"
     a = learner(tmp_path, "a", task)
     entries = [made(a, 0, 1)]
     a.checkpoint(tmp_path / "checkpoint", {})
@@ -245,7 +234,7 @@ def test_restart_keeps_local_layers(tmp_path: Path, is_same_sum: bool) -> None:
 
 
 def test_divergence_restores_local_layers(tmp_path: Path) -> None:
-    a = learner(tmp_path, "a", f"{__name__}:local_head_task")
+    a = learner(tmp_path, "a", "tests.support.tasks:local_head_task")
     before = a.answer(ReadWeights())
     job = TakeSteps(0, 1, authors=2, peers=(PeerId(b"b" * 32),))
     assert a.train_locally(job).is_partial
@@ -261,7 +250,7 @@ def test_checkpoint_holds_no_local_layer_that_diverged_in_the_last_step(
     tmp_path: Path, peers: tuple[PeerId, ...]
 ) -> None:
     """The ledger could not repair it, so the node would never learn again."""
-    task = f"{__name__}:local_head_task"
+    task = "tests.support.tasks:local_head_task"
     a = learner(tmp_path, "a", task)
     job = TakeSteps(0, 1, peers=peers)
     last_step = a.learner.steps_for(job) - 1

@@ -15,7 +15,7 @@ from p2pnode.protocols.rounds.planned.gradients import STEPS_KEPT, GradientPart
 from p2pnode.protocols.rounds.planned.mode import ProgressMode, ProgressSettings
 from p2pnode.protocols.rounds.planned.status import ProgressStatus
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
-from tests.protocols.rounds.planned.test_progress import CALL, PLAN, message
+from tests.protocols.rounds.planned.progress_records import CALL, PLAN, message
 from tests.support.core import Bench, identity
 
 

@@ -43,21 +43,12 @@ from p2pnode.protocols.rounds.planned.progress import (
 from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED, pack
 from p2pnode.protocols.wire.identity import peer_text
-from p2pnode.protocols.wire.messages import (
-    RECORD_BYTES_MAX,
-    Ping,
-    Pong,
-    RecordKind,
-    Records,
-    RunKind,
-)
-from p2pnode.protocols.wire.signatures import sign_record
-from tests.support.core import SCOPE, Bench, identity, roster_of
+from p2pnode.protocols.wire.messages import RECORD_BYTES_MAX, Ping, Pong, RunKind
+from tests.protocols.rounds.planned.progress_records import CALL, PLAN, message
+from tests.support.core import Bench, identity, roster_of
 from tests.support.fake_nodes import fake_swarm
 from tests.support.swarm import Swarm
 
-PLAN = 1000
-CALL = Call(bytes(8), bytes(8), span=1, weight=pack_values([1.0]), values=b"")
 RELEASE = Release(tag_of(identity(0).peer), counted_steps=PLAN, steps=100, is_catching_up=True)
 
 
@@ -71,12 +62,6 @@ def pair() -> Swarm:
     swarm = fake_swarm(2, modes=(ProgressSettings("Ann"),))
     swarm.run(5)
     return swarm
-
-
-def message(author: int, **fields: Any) -> Records:
-    record = replace(ProgressRecord(identity(author).peer, number=1), **fields)
-    signed = sign_record(identity(author), RecordKind.PROGRESS, SCOPE, record)
-    return Records(RecordKind.PROGRESS, (signed,), b"")
 
 
 class Planned(Bench):
