@@ -31,8 +31,9 @@ from hatchling.build import get_requires_for_build_editable
 __all__ = ["build_editable", "build_sdist", "build_wheel", "get_requires_for_build_editable"]
 
 BUNDLE_PACKAGE = "p2pnode._bundled"
+REQUIREMENTS = Path(__file__).resolve().with_name("requirements.txt")
 
-# The top-level module of each bundled distribution. The versions are in constraints.txt.
+# The top-level module of each bundled distribution. `REQUIREMENTS` has the versions and hashes.
 # varint and python-baseconv have no wheels, and the other distributions depend on them.
 BUNDLED = {
     "libp2p": "libp2p",
@@ -58,7 +59,7 @@ STUBBED_MODULES = (
     "trio_typing",
 )
 
-# Glob patterns for the unused parts of libp2p.
+# The unused parts of libp2p, which are stubbed out too.
 EXCLUDED_PATHS = (
     "bitswap",
     "crypto/ecc.py",
@@ -78,7 +79,6 @@ EXCLUDED_PATHS = (
     "transport/webrtc",
     "transport/websocket",
     "transport/webtransport",
-    "**/*.proto",
 )
 
 # Subpackages of libp2p whose `__init__.py` is emptied, because it imports unused modules.
@@ -150,7 +150,7 @@ def build_editable(
     wheel_directory: str, config_settings: Any = None, metadata_directory: str | None = None
 ) -> str:
     """Write the bundle into the repository, and build the editable wheel (PEP 660 hook)."""
-    create_bundle(Path.cwd(), constraints=Path("constraints.txt").resolve())
+    create_bundle(Path.cwd())
     return str(hatchling.build_editable(wheel_directory, config_settings))
 
 
@@ -176,7 +176,7 @@ def stage(root: Path, destination: Path) -> None:
         readme = with_absolute_links(readme, repository)
     (destination / "README.md").write_text(readme, "utf-8")
 
-    create_bundle(destination, constraints=root / "constraints.txt")
+    create_bundle(destination)
 
 
 def run_pip(*args: str) -> None:
@@ -236,8 +236,14 @@ def _in_staged_project() -> Iterator[None]:
             yield
 
 
-def create_bundle(project: Path, *, constraints: Path) -> None:
-    """Write the bundle into a project's package, in place of an earlier one."""
+def create_bundle(project: Path) -> None:
+    """Write the bundle into a project's package, in place of an earlier one.
+
+    Raises:
+        subprocess.CalledProcessError: If pip cannot install a package with its pinned hash.
+        FileNotFoundError: If a path in `EXCLUDED_PATHS` or `EMPTIED_PACKAGES` no longer exists.
+        ValueError: If one of the `PATCHES` no longer applies.
+    """
     bundle = project.joinpath(*BUNDLE_PACKAGE.split("."))
     shutil.rmtree(bundle, ignore_errors=True)
     run_pip(
@@ -247,21 +253,29 @@ def create_bundle(project: Path, *, constraints: Path) -> None:
         "--no-compile",
         "--no-user",
         f"--target={bundle}",
-        f"--constraint={constraints}",
-        *BUNDLED,
+        "--require-hashes",
+        f"--requirement={REQUIREMENTS}",
     )
     _trim_libp2p(bundle)
     _collect_licenses(bundle)
     _remove_install_artifacts(bundle)
-    _apply_patches(bundle)
+    apply_patches(bundle)
+    write_stand_ins(bundle)
+
+
+def write_stand_ins(bundle: Path) -> None:
+    """Write the bundle's `__init__.py`, and the list of the modules that it may stub out."""
     shutil.copy(Path(__file__).with_name("stand_ins.py"), bundle / "__init__.py")
+    excluded = (f"libp2p/{path}".removesuffix(".py").replace("/", ".") for path in EXCLUDED_PATHS)
+    (bundle / "stubs.txt").write_text("\n".join((*STUBBED_MODULES, *excluded)) + "\n", "utf-8")
 
 
 def _trim_libp2p(bundle: Path) -> None:
     libp2p = bundle / "libp2p"
-    for pattern in EXCLUDED_PATHS:
-        for path in list(libp2p.glob(pattern)):
-            _remove(path)
+    for path in EXCLUDED_PATHS:
+        _remove(libp2p / path)
+    for schema in list(libp2p.rglob("*.proto")):
+        schema.unlink()
     for package in EMPTIED_PACKAGES:
         (libp2p / package / "__init__.py").write_text("", "utf-8")
     version = next(bundle.glob("libp2p-*.dist-info")).stem.removeprefix("libp2p-")
@@ -288,12 +302,18 @@ def _remove_install_artifacts(bundle: Path) -> None:
             _remove(path)
 
 
-def _apply_patches(bundle: Path) -> None:
+def apply_patches(bundle: Path) -> None:
+    """Apply `PATCHES`, and redirect imports. Raises ValueError if a patch matches no module."""
+    unapplied = set(PATCHES)
     for path in (*bundle.rglob("*.py"), *bundle.rglob("*.pyi")):
         source = path.read_text("utf-8")
         for old, new in PATCHES.items():
+            if old in source and path.suffix == ".py":
+                unapplied.discard(old)
             source = source.replace(old, new)
         path.write_text(_rewrite_imports(source), "utf-8")
+    if unapplied:
+        raise ValueError(f"the bundled packages lack {sorted(unapplied)}; update PATCHES")
 
 
 def _remove(path: Path) -> None:

@@ -1,9 +1,9 @@
 """Bundled copies of py-libp2p and its multiformats packages. Their licenses are in `licenses/`.
 
 Installed, this file is `p2pnode/_bundled/__init__.py`. The bundle omits unused modules and
-dependencies, and importing one of them yields a stub. The names in a stub work in annotations,
-`isinstance` checks and `except` clauses, but calling them raises TypeError. Imports outside this
-package are never affected.
+dependencies, which `stubs.txt` lists. Importing one of them yields a stub, and importing any other
+missing module fails as usual. The names in a stub work in annotations, `isinstance` checks and
+`except` clauses, but calling them raises TypeError.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import sys
 from functools import cache
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -44,10 +45,14 @@ def _create_stub(owner: str, name: str) -> Any:
 
 
 class _StubImporter(MetaPathFinder, Loader):
-    """Provides a stub for any module of this package that no other finder can locate."""
+    """Provides a stub for each listed module, and for its submodules."""
+
+    def __init__(self) -> None:
+        names = Path(__file__).with_name("stubs.txt").read_text("utf-8").split()
+        self._prefixes = tuple(f"{__name__}.{name}." for name in names)
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        if not name.startswith(f"{__name__}."):
+        if not f"{name}.".startswith(self._prefixes):
             return None
         return ModuleSpec(name, self, is_package=True)
 

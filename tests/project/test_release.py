@@ -74,6 +74,31 @@ def test_pip_inherits_user_settings_but_no_frontend_state(
     assert frontend_state.keys() & inherited.keys() == set()
 
 
+def test_each_bundled_package_has_a_hash_and_the_version_that_is_tested(
+    bundling: ModuleType,
+) -> None:
+    requirements = bundling.REQUIREMENTS.read_text("utf-8")
+    pins = re.findall(r"^(\S+) \\\n +--hash=sha256:", requirements, re.MULTILINE)
+    assert {pin.partition("==")[0] for pin in pins} == bundling.BUNDLED.keys()
+    assert set(pins) <= set((ROOT / "constraints.txt").read_text("utf-8").split())
+
+
+def test_the_build_fails_if_a_patch_no_longer_applies(bundling: ModuleType, tmp_path: Path) -> None:
+    missing, *present = bundling.PATCHES
+    (tmp_path / "module.py").write_text("\n".join(present))
+    with pytest.raises(ValueError, match=re.escape(missing)):
+        bundling.apply_patches(tmp_path)
+
+
+def test_only_listed_modules_of_the_bundle_are_stubs() -> None:
+    stub = importlib.import_module("p2pnode._bundled.libp2p.transport.quic.transport")
+    with pytest.raises(TypeError, match="not included"):
+        stub.QUICTransport()
+    for name in ("libp2p.transport.quicker", "libp2p.no_such_module", "no_such_package"):
+        with pytest.raises(ModuleNotFoundError):
+            importlib.import_module(f"p2pnode._bundled.{name}")
+
+
 def test_the_sdist_needs_only_hatchling(bundling: ModuleType) -> None:
     pyproject = (ROOT / "pyproject.toml").read_text("utf-8")
     original = tomllib.loads(pyproject)
