@@ -36,6 +36,7 @@ _FLEET = {
 }
 _DIRECT = {"limits": {"aggregation_members_min": 1 << 20}}
 _LONG = {"nodes": 64, "seconds": 124.0, "quiet_s": 4.0}
+_SETTLING = {"nodes": 128, "seconds": 92.0, "quiet_s": 30.0}  # Whole models need time to end.
 _NORM = {"task": partial(make_task, rate=0.05, has_norm=True), "nodes": 64}
 
 
@@ -84,8 +85,8 @@ ROWS = {
     "128": _SKEWED,
     "256": Row("256 devices", {"nodes": 256}, 1.5),
     "128-direct": _SKEWED.direct(2.4),
-    "128-models": Row("128 devices in `models` mode", {"nodes": 128, "mode": "models"}, 0.7),
-    "128-modest": Row("128 devices in `modest` mode", {"nodes": 128, "mode": "modest"}, 0.3),
+    "128-models": Row("128 devices in `models` mode", _SETTLING | {"mode": "models"}, 1),
+    "128-modest": Row("128 devices in `modest` mode", _SETTLING | {"mode": "modest"}, 0.3),
     "iid": _IID,
     "iid-direct": _IID.direct(2.4),
     "status": Row("128 devices that share their status", {"nodes": 128, "share_status": True}, 1),

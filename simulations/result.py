@@ -17,7 +17,7 @@ from p2pnode.simulations.training.score import Score
 Document = dict[str, Any]  # A JSON object.
 PackedWeights = dict[int, bytes]  # Each node's model, as safetensors.
 
-WORSE_MARGIN = 0.03  # A fraction of the metric. A smaller difference may be chance. Not tuned.
+WORSE_MARGIN = 0.03  # A fraction of the metric. A smaller difference may be chance.
 LEARNED_SHARE_MIN = 0.05  # Untrained classifiers differ by this fraction of their errors.
 
 
@@ -78,6 +78,7 @@ class FinalLedgers:
         entries: Entries in the largest ledger, including compacted entries.
         states: Number of distinct sums.
         adoptions: Number of checkpoints that the nodes have adopted since they last started.
+        aggregated: The members behind each update, if in-network aggregation is on, and else 0.
         bytes_per_gradient: Bytes of all frames, per entry and receiver.
         bytes_per_gradient_wire: The same, with the framing of a real link.
     """
@@ -85,6 +86,7 @@ class FinalLedgers:
     entries: int
     states: int
     adoptions: int
+    aggregated: int = 0
     bytes_per_gradient: float | None = None
     bytes_per_gradient_wire: float | None = None
 

@@ -246,6 +246,9 @@ class Simulation:
             entries=max((ledger.entries for ledger in ledgers), default=0),
             states=len(sums),
             adoptions=sum(ledger.adoptions for ledger in ledgers),
+            aggregated=max(
+                (ledger.aggregation.members for ledger in ledgers if ledger.aggregation), default=0
+            ),
         )
 
         transmissions = 0  # Entries times the nodes that have received them.

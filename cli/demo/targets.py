@@ -19,7 +19,7 @@ from p2pnode.protocols.rounds.status import LedgerStatus
 
 TASK = "digits"
 TARGET_ACCURACY = 0.93  # Every node reaches this with its peers, and none alone.
-# Nodes stop learning this far above the target, so that the last updates can't undo it. Not tuned.
+# Nodes stop learning this far above the target, so that the last updates can't undo it.
 ACCURACY_MARGIN = 0.005
 
 # From the last gradient until all nodes have it: a few exchanges between processes, on a loaded

@@ -223,6 +223,9 @@ def _format_members(status: NodeStatus) -> str:
         text += f" and {len(peers) - MAX_MEMBERS_NAMED} more"
     if absent := [member.name for member in status.members if member.is_absent]:
         text += f"; absent: {list_names(absent)}"
+    if status.ledger and status.ledger.aggregation and status.ledger.aggregation.members:
+        contributors = counted(status.ledger.aggregation.contributors, "member")
+        return f"{text}; the updates of {contributors} arrive as one sum"
     if status.contributors:
         return f"{text}; updates received from {counted(len(status.contributors), 'member')}"
     return f"{text}; no update received since this start"

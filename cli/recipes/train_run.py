@@ -45,7 +45,7 @@ from p2pnode.storage.durable import write_atomically
 ALONE_DIRECTORY = "alone"
 CHOICES_FILE = "choices.json"
 REPORT_INTERVAL_S = 2.0  # Between two evaluations for `status` while training.
-EVALUATORS_WAIT_S = 120.0  # Not tuned.
+EVALUATORS_WAIT_S = 120.0
 SCORES_WAIT_S = 10.0  # For the other members' final scores, which may never come.
 SCORES_POLL_S = 0.2
 REPORT_NOTICE = (

@@ -166,6 +166,8 @@ def _describe_exchange(result: Result) -> Iterator[str]:
     if ledger.bytes_per_gradient is not None:
         shared += f", {ledger.bytes_per_gradient:,.1f} bytes each per receiver"
     yield shared
+    if ledger.aggregated:
+        yield f"the updates of {count(ledger.aggregated)} nodes were added up on their way"
     if ledger.adoptions:
         yield f"nodes switched to a peer's model {counted(ledger.adoptions, 'time')}"
     if ledger.states == 1:

@@ -42,6 +42,7 @@ from p2pnode.node import decisions, shutdown
 from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.first_model import FirstModel
+from p2pnode.node.reporting.aggregator_log import AggregatorLog
 from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
 from p2pnode.node.reporting.reports import (
     ReportStream,
@@ -105,7 +106,7 @@ log = logging.getLogger(__name__)
 SAVE_CONTACTS_S = 30.0  # Interval for saving the known peers.
 ALERT_CHECK_INTERVAL_S = 2.0
 APPLY_POLL_S = 0.01
-APPLY_STALL_S_MAX = 30.0  # One job takes seconds if the model is large. Not tuned.
+APPLY_STALL_S_MAX = 30.0  # One job takes seconds if the model is large.
 REPAIR_SETUP_HINT = "correct it, and start again"
 
 
@@ -166,7 +167,7 @@ class Node:
         self._refusal: ConfigError | None = None
         self._failure: P2PNodeError | None = None
         self._pace = OPEN_ENDED
-        self._is_held = False  # True until a training loop has the run's weights.
+        self._awaits_weights = False  # True until a training loop has the run's weights.
         self._has_final_model = False
         self._evaluations: EvaluationExchange | None = None
         self._on_stop_request = on_stop_request
@@ -175,6 +176,7 @@ class Node:
         self._created_at = time.monotonic()
         self._process_id: int | None = None  # Of the process that has started it.
         self._alert_log = AlertLog(self._on_alert)
+        self._aggregator_log = AggregatorLog()
         self._version: ModelVersion | None = None  # It outlasts the components.
         self._final_status: NodeStatus | None = None
         self._startup: asyncio.Task[None] | None = None
@@ -741,11 +743,11 @@ class Node:
         return self.config.evaluate_only or is_satisfied
 
     def _allow_steps(self) -> None:
-        """Stop or resume local steps, according to a pause, a hold and the reasons to idle."""
+        """Stop or resume local steps, according to a pause and the reasons to wait or idle."""
         parts = self._running
         is_paused = parts.jobs.progress.is_paused
         has_no_samples = parts.intake is not None and parts.intake.state is TrainerState.NO_SAMPLES
-        is_waiting = parts.config.evaluate_only or has_no_samples or self._is_held
+        is_waiting = parts.config.evaluate_only or has_no_samples or self._awaits_weights
         # A waiting node must follow a ledger in any case, but a pause ends the merging of models.
         if is_waiting and not (is_paused and parts.config.mode_spec.exchanges_models):
             reason = PauseReason.WAITING
@@ -961,6 +963,7 @@ class Node:
         # Any alert that a caller sees is also in the log. A shutdown logs its own failures.
         if self.state is not NodeState.STOPPING:
             self._alert_log.update(status.alerts)
+            self._aggregator_log.update(status)
         return status
 
 

@@ -3,7 +3,7 @@
 It counts first. It sums once enough members answer, and ends aggregation once they have been too
 few for a while.
 
-The *period* between two polls gives the usual member `POLL_STEPS` steps. It is longer if links or
+The *period* between two polls gives the usual member `poll_steps` steps. It is longer if links or
 data caps need that, or if many answers come too late.
 """
 
@@ -15,8 +15,13 @@ from dataclasses import replace
 
 from p2pnode.protocols.aggregation.messages import Stage
 from p2pnode.protocols.aggregation.totals import Totals
+from p2pnode.protocols.api.jobs import PrivacySpent
 
 POLL_STEPS = 10
+# Noisy updates take several rounds to pass the compression, and a privacy budget has few steps.
+# With 200, rounds of 10 steps lost ten points against publishing every update, and 3 lost none.
+BUDGET_ROUNDS_MIN = 64
+BUDGET_POLL_STEPS_MIN = 2
 STATED_ROUNDS = 2  # A member states the mean steps of this many.
 END_FRACTION = 0.75  # Of the members with which aggregation begins, so that it doesn't flap.
 END_S = 5.0  # For this long they must have been too few. Members may be starting together.
@@ -33,6 +38,13 @@ FIRST_PERIOD_S = 1.0
 def members_to_go_on(members_min: int) -> int:
     """Return how many members keep aggregation going, given how many begin it."""
     return math.ceil(END_FRACTION * members_min)
+
+
+def poll_steps(privacy: PrivacySpent | None) -> float:
+    """Return the steps that a round should have, given the aggregator's own privacy budget."""
+    if privacy is None or not privacy.steps_max:
+        return POLL_STEPS
+    return min(POLL_STEPS, max(BUDGET_POLL_STEPS_MIN, privacy.steps_max / BUDGET_ROUNDS_MIN))
 
 
 class Aggregator:
@@ -64,10 +76,12 @@ class Aggregator:
         self._stated_s = 0.0
         self._sums_at = deque[float](maxlen=STATED_ROUNDS + 1)  # The latest polls that summed.
 
-    def begin_round(self, now: float, *, period_s_min: float, period_s_max: float) -> float:
-        """Return the period of the next poll. The lower bound has priority."""
+    def begin_round(
+        self, now: float, *, steps: float, period_s_min: float, period_s_max: float
+    ) -> float:
+        """Return the period in which members take `steps`. The lower bound has priority."""
         if self.stage is Stage.SUM:
-            self._period_s = max(period_s_min, min(period_s_max, self._wanted_period_s()))
+            self._period_s = max(period_s_min, min(period_s_max, self._wanted_period_s(steps)))
             self._stated_s = self._period_s
             self._sums_at.append(now)
         else:
@@ -75,12 +89,12 @@ class Aggregator:
         self.poll_at = now + self._stated_s
         return self._stated_s
 
-    def _wanted_period_s(self) -> float:
+    def _wanted_period_s(self, wanted_steps: float) -> float:
         steps = self.totals.header.steps
         wanted_s = self._period_s
         if steps and len(self._sums_at) > STATED_ROUNDS:  # The first sum holds a backlog.
             round_s = (self._sums_at[-1] - self._sums_at[0]) / STATED_ROUNDS
-            wanted_s = round_s * POLL_STEPS / steps
+            wanted_s = round_s * wanted_steps / steps
         factor = max(wanted_s, self.totals.interval_s) / self._period_s
         factor = min(PERIOD_CHANGE_MAX, max(1 / PERIOD_CHANGE_MAX, factor))
         return max(self._timely_s, factor * self._period_s)

@@ -21,6 +21,7 @@ from p2pnode.protocols.aggregation.aggregator import (
     WAIT_FRACTION,
     Aggregator,
     members_to_go_on,
+    poll_steps,
 )
 from p2pnode.protocols.aggregation.convergecast import PASSES, Convergecast, Wave
 from p2pnode.protocols.aggregation.election import Election
@@ -338,6 +339,7 @@ class Aggregation:
             return
         period_s = aggregator.begin_round(
             turn.now,
+            steps=poll_steps(context.model.privacy),
             period_s_min=max(PERIOD_S_MIN, self._frames / FRAMES_PER_S_MAX, training.round_s_min),
             period_s_max=self._period_s_max,
         )

@@ -187,6 +187,7 @@ class SimulatedSwarm:
             age=saved.age,
             steps=self._earlier_steps[index] if has_records else saved.steps,
             sequence=incarnation << 32,
+            privacy=environment.learners.privacy(index) if node.ledger_jobs else None,
             pace=self._pace(index),
         )
         core_state = node.disk.saved_state(environment.limits)

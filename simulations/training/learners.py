@@ -31,6 +31,7 @@ from p2pnode.learning.privacy.budget import Budget
 from p2pnode.learning.random_state import seed_python_and_numpy
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.learning.sharing import shared_buffer_names
+from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.encoding import encoding_named, settled, tensors, with_encoding
 from p2pnode.protocols.encoding.streamed import copy_to_cpu
@@ -340,6 +341,11 @@ class Learners:
         """Return the steps after which the driver must stop a node's training, or infinity."""
         budget = self._budgets[row]
         return math.inf if budget is None else budget.private.steps
+
+    def privacy(self, row: int) -> PrivacySpent | None:
+        """Return what a node's core knows of its privacy budget at its start."""
+        budget = self._budgets[row]
+        return None if budget is None else budget.spent(is_over=False)
 
     def exported(self, state: State) -> State:
         """Return a node's final model as its user gets it, with any adapter merged."""

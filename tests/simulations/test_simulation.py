@@ -273,3 +273,11 @@ def test_members_that_start_together_hold_back_their_first_updates(
     held_back = distance()
     monkeypatch.setattr("p2pnode.protocols.sparse.outer_step.CROWD_UPDATES", 0)
     assert 0 < held_back < 0.75 * distance()
+
+
+@pytest.mark.quality
+def test_a_fleet_with_a_short_privacy_budget_aggregates_in_many_rounds() -> None:
+    private = {"epsilon": 8, "steps": 100}
+    result = p2pnode.simulate(nodes=32, private=private, step_s=0.4, seconds=45, evaluate_s=45)
+    [[run]] = result.runs.values()
+    assert 20 < run.ledger.entries < 70  # The usual rounds would give 12, and no aggregation 200.

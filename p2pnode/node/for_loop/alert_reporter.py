@@ -22,7 +22,7 @@ from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.node import NodeStatus
 
 NAME_POLLS_MAX = 6  # A newcomer's name can follow its first update by a few seconds.
-# Peers can cause these lines, so their numbers are limited. Not tuned.
+# Peers can cause these lines, so their numbers are limited.
 INFO_SUBJECTS_MAX = 3  # Per alert code.
 LOGGED_WARNINGS_MAX = 50
 PARTNERS_MAX = 16

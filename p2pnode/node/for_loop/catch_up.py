@@ -29,7 +29,7 @@ from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.messages import RunKind
 from p2pnode.status.progress import collect_progress
 
-ADOPTIONS_MAX = 3  # A member that needs more checkpoints in a row is not catching up. Not tuned.
+ADOPTIONS_MAX = 3  # A member that needs more checkpoints in a row is not catching up.
 
 
 class CatchUp:

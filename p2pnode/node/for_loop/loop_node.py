@@ -162,8 +162,8 @@ class LoopNode(Node):
                 return self._progress()
             case ReportSteps(steps, published_steps, is_joining):
                 self._driver.post_event(LoopAdvanced(steps, published_steps))
-                if self._is_held and not is_joining:
-                    self._hold(is_held=False)
+                if self._awaits_weights and not is_joining:
+                    self._set_awaits_weights(False)
             case Publish(terms, result):
                 self._running.jobs.on_published(terms, result)
             case CheckSetup(setup, may_wait):
@@ -287,8 +287,8 @@ class LoopNode(Node):
     def _has_peer_finished(self) -> bool:
         return any(member.activity is Activity.FINISHED for member in self._progress().members)
 
-    def _hold(self, *, is_held: bool) -> None:
-        self._is_held = is_held
+    def _set_awaits_weights(self, awaits_weights: bool) -> None:
+        self._awaits_weights = awaits_weights
         self._allow_steps()
 
     async def _call_members(self, event: MeanCalled | DigestStated) -> MeanReturned:
@@ -354,4 +354,4 @@ class LoopNode(Node):
 
     def _start_learning(self, parts: Components) -> None:
         super()._start_learning(parts)
-        self._hold(is_held=True)  # Until the model is up to date.
+        self._set_awaits_weights(True)  # Until the model is up to date.

@@ -13,7 +13,7 @@ from p2pnode.protocols.api.events import Activity
 from p2pnode.status.evaluation import MemberEvaluation, PooledEvaluation, SwarmEvaluation
 from p2pnode.status.metric_sums import add_sums, class_samples, compute_metrics
 
-# Two training positions are close if their ratio is at least this. Not tuned.
+# Two training positions are close if their ratio is at least this.
 POSITION_RATIO_MIN = 2 / 3
 
 

@@ -62,6 +62,7 @@ def test_daemons_survive_their_aggregator_and_end_with_one_model(
     victim.wait_ready()
     await_aggregator(daemons)
     assert "for 6 contributing" in command("status", "--data-dir", victim.directory).stdout
+    assert "adds up the updates of" in victim.log.read_text()
     creator.until(lambda status: status["test_accuracy"] > 0.9)  # Each has only one class.
 
     assert command("finish", "--data-dir", creator.directory).returncode == 0
