@@ -59,6 +59,7 @@ nav:
   - Home: README.md
   - Tutorials:
       - docs/tutorials/training-script.md
+      - docs/tutorials/daemons.md
       - docs/tutorials/table.md
       - docs/tutorials/language-model.md
       - docs/tutorials/simulation.md

@@ -44,7 +44,7 @@ from p2pnode import join
 CHARACTERS = 128
 CONTEXT = 32
 BATCH_SIZE = 8
-RATE = 3e-3  # Not tuned.
+RATE = 3e-3
 TRAINING_ROWS = 1_000_000
 HELD_OUT_STRIDE = 100
 ALONE_FACTORS = (1.0, 1.5)  # Of the steps. These runs take one core each, as the members do.

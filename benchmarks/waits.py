@@ -2,7 +2,7 @@
 
     python -m benchmarks measure waits
 
-The README's loop runs in virtual time, on skewed Fashion-MNIST. A small model trains, but its
+The guide's loop runs in virtual time, on skewed Fashion-MNIST. A small model trains, but its
 updates travel as those of a large one would. Encoding them takes no time here.
 """
 

@@ -29,6 +29,7 @@ def render(store: Store) -> dict[Path, str]:
         "images": _images(runs),
         "table": partial(_table, runs),
         "cell": lambda name, *figure: cell(runs[name], *figure),
+        "mean": lambda name, figure: cell(runs[name], figure).partition(" ")[0],
         "new_data": lambda name: cell([run["new_data"] for run in runs[name]], "worst_file"),
     }
 

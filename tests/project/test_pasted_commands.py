@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -23,7 +24,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
+from p2pnode.monitoring.client import fetch_status
 from tests.project.house_rules import ROOT
 from tests.support.processes import environment
 from tests.support.waiting import COME_S, wait_for
@@ -52,6 +56,15 @@ def pages() -> Iterator[object]:
             yield pytest.param(
                 page, marks=[] if marks == {RUNS} else pytest.mark.third_party, id=page.stem
             )
+
+
+def install(directory: Path) -> None:
+    """Provide the commands of an activated virtual environment."""
+    (directory / "bin").mkdir(parents=True)
+    for name, arguments in (("p2pnode", "-m p2pnode "), ("python", "")):
+        path = directory / "bin" / name
+        path.write_text(f'#!/bin/sh\nexec "{sys.executable}" {arguments}"$@"\n')
+        path.chmod(0o755)
 
 
 @contextlib.contextmanager
@@ -85,13 +98,7 @@ def test_finds_marked_pages() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("page", list(pages()))
 def test_marked_commands_work_when_pasted(page: Path, tmp_path: Path) -> None:
-    (tmp_path / "bin").mkdir()
-    # As in an activated virtual environment.
-    for name, arguments in (("p2pnode", "-m p2pnode "), ("python", "")):
-        (tmp_path / "bin" / name).write_text(
-            f'#!/bin/sh\nexec "{sys.executable}" {arguments}"$@"\n'
-        )
-        (tmp_path / "bin" / name).chmod(0o755)
+    install(tmp_path)
     printed = ""
     with contextlib.ExitStack() as terminals:
         for number, block in enumerate(blocks(page)):
@@ -120,6 +127,65 @@ def test_marked_commands_work_when_pasted(page: Path, tmp_path: Path) -> None:
                 assert text in printed, f"{page.name} doesn't match its command's output"
             if not mark:
                 printed = ""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["sparse", "models", "modest", "scalars"])
+def test_the_tutorials_three_daemons_survive_a_crash_and_export_one_model(
+    mode: str, tmp_path: Path
+) -> None:
+    page = blocks(ROOT / "docs/tutorials/daemons.md")
+    shell_blocks = [block["text"] for block in page if block["kind"] == "sh"]
+    prepare, create, invite, join, show, restart, finish, export = shell_blocks
+    ann, bob, cat = machines = [tmp_path / name for name in ("ann", "bob", "cat")]
+
+    def run(text: str, machine: Path) -> str:
+        with terminal(text, machine, machine / "output") as shell:
+            assert shell.wait(COME_S) == 0, text
+        return (machine / "output").read_text("utf-8")
+
+    def start(text: str, machine: Path) -> subprocess.Popen[bytes]:
+        *before, last = text.splitlines()
+        run("\n".join(before), machine)
+        output = machine / "daemon"
+        shell = terminals.enter_context(terminal(last, machine, output))
+        wait_for(lambda: output.stat().st_size or shell.poll() is not None, "the daemon's start")
+        assert shell.poll() is None, text
+        return shell
+
+    def has_learned_with_peers(machine: Path) -> bool:
+        status = fetch_status(machine / "node")
+        return status.peers == 2 and (status.test_metric or 0) > 0.85
+
+    for machine in machines:
+        install(machine)
+        for block in page:
+            if name := re.match(r"# (\w+\.py)\b", block["text"]):
+                (machine / name[1]).write_text(block["text"], "utf-8")
+        run(prepare, machine)
+
+    with contextlib.ExitStack() as terminals:
+        daemons = {ann: start(create.replace("sparse", mode), ann)}
+        run(invite, ann)
+        for guest in (bob, cat):
+            shutil.copy(ann / "invitation.txt", guest)
+            daemons[guest] = start(join.replace("bob", guest.name), guest)
+        wait_for(lambda: all(map(has_learned_with_peers, machines)), "a good model")
+        assert "accuracy" in run(show, bob)
+
+        os.killpg(daemons[bob].pid, signal.SIGKILL)
+        wait_for(lambda: fetch_status(ann / "node").peers == 1, "the loss of a link")
+        daemons[bob] = start(restart, bob)
+        wait_for(lambda: all(map(has_learned_with_peers, machines)), "the recovery")
+        run(finish, ann)
+        assert [daemon.wait(COME_S) for daemon in daemons.values()] == [0, 0, 0]
+
+    for machine in machines:
+        run(export, machine)
+        assert int(re.findall(r"\d+", run("python use_model.py", machine))[0]) > 80
+    models = [load_file(machine / "model.safetensors") for machine in machines]
+    atol = 0.05 if mode == "models" else 0.0
+    torch.testing.assert_close(models[1:], models[:-1], rtol=0, atol=atol)
 
 
 def test_no_complete_script_uses_an_undefined_name(tmp_path: Path) -> None:

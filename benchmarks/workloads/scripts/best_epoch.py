@@ -1,4 +1,4 @@
-"""The README's loop, which validates after each epoch, and saves the best."""
+"""The guide's loop, which validates after each epoch, and saves the best."""
 
 from __future__ import annotations
 

@@ -541,10 +541,10 @@ def test_the_last_mean_is_known_after_the_end(ann: Site, bob: Site, kill: Kill) 
     assert closing.result(COME_S).digest == bob.swarm.outcome.digest
 
 
-def run_readme(site: Site, scores: list[float]) -> None:
-    """Run the README's loop, which fails when the scores run out."""
-    readme = (ROOT / "README.md").read_text("utf-8")
-    loop = re.findall(r"```python\n(with p2pnode.join.*?)```", readme, re.DOTALL)[0]
+def run_guide(site: Site, scores: list[float]) -> None:
+    """Run the guide's loop that keeps the best model. It fails when the scores run out."""
+    guide = (ROOT / "docs/how-to/training-loops.md").read_text("utf-8")
+    (loop,) = re.findall(r"```python\n(with p2pnode.join[^`]*best-score[^`]*)```", guide)
 
     def train_step(model: nn.Module, batch: int) -> None:
         model.zero_grad()
@@ -571,16 +571,16 @@ def run_readme(site: Site, scores: list[float]) -> None:
         )
 
 
-def test_the_readmes_loop_keeps_the_best_file_of_the_current_attempt(ann: Site, bob: Site) -> None:
+def test_the_guides_loop_keeps_the_best_file_of_the_current_attempt(ann: Site, bob: Site) -> None:
     def best_of(site: Site) -> torch.Tensor:
         return torch.load(f"{site.directory}.pt")["0.weight"]
 
-    everywhere(partial(run_readme, scores=[99.0]), ann, bob)
+    everywhere(partial(run_guide, scores=[99.0]), ann, bob)
     abandoned = best_of(ann)
     scores = [1.0, 5.0, 4.0, 3.0, 2.0]
-    unharmed = in_thread(partial(run_readme, ann, scores))
-    run_readme(bob, scores[:3])
-    run_readme(bob, scores)
+    unharmed = in_thread(partial(run_guide, ann, scores))
+    run_guide(bob, scores[:3])
+    run_guide(bob, scores)
     unharmed.result(COME_S)
     assert torch.equal(best_of(bob), best_of(ann))
     assert not torch.equal(best_of(ann), abandoned)
