@@ -47,7 +47,7 @@ class PausableMode(LearningMode):
 
     @property
     def _may_train(self) -> bool:
-        if self._context.model.is_held or not self._steps_left:
+        if self._context.model.has_spent_budget or not self._steps_left:
             return False
         return self._wake_rule.may_train
 

@@ -22,11 +22,11 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import remember
 
 ROUNDS_PER_UPDATE = 2  # One may be in transit while the next is computed.
-# A peer gets this multiple of the member's own longest burst, and at least the minimum. Not tuned.
+# A peer gets this multiple of the member's own longest burst, and at least the minimum.
 SERVED_BURSTS_MAX = 4
 SERVED_ROUNDS_MIN = 150
 SERVED_TIME_SHARE_MAX = 0.08
-GAP_S_MAX = 300.0  # A longer time without a result has probably included a pause. Not tuned.
+GAP_S_MAX = 300.0  # A longer time without a result has probably included a pause.
 
 
 @dataclass(slots=True)

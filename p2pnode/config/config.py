@@ -24,7 +24,7 @@ from p2pnode.config import invitation
 from p2pnode.config.addresses import ADDRESS_KEYS, split_addresses
 from p2pnode.config.hours import Hours
 from p2pnode.config.learning import MERGING_MODES, LearningSettings, setting
-from p2pnode.config.privacy import SAMPLES_MIN, parse_private
+from p2pnode.config.privacy import parse_private
 from p2pnode.config.public_network import (
     BOOTSTRAP_PEERS,
     PUBLIC_NETWORK_REVEALS,
@@ -233,22 +233,6 @@ class Config(LearningSettings):
         in_loops=False,
         modes=("modest",),
     )
-    batch_entries: int = setting(
-        256,
-        "Number of gradients per batch. Each batch carries one 64-byte signature.",
-        low=1,
-        high=1024,
-        in_loops=False,
-        modes=("scalars",),
-    )
-    batch_wait_s: float = setting(
-        5.0,
-        "Maximum time in seconds to wait for a batch of gradients to fill. Not tuned.",
-        low=0,
-        high=3_600,
-        in_loops=False,
-        modes=("scalars",),
-    )
     local_steps: int = setting(
         0,
         "Optimizer steps per round; early rounds are shorter. 0: 20, or up to 80 if exchanges "
@@ -259,7 +243,7 @@ class Config(LearningSettings):
     )
     fan_out: int = setting(
         2,
-        "Number of peers to which each new model is offered. Not tuned.",
+        "Number of peers to which each new model is offered.",
         low=1,
         high=32,
         in_loops=False,
@@ -267,7 +251,7 @@ class Config(LearningSettings):
     )
     merge_inputs_max: int = setting(
         4,
-        "Maximum number of peers' models in one merge. Not tuned.",
+        "Maximum number of peers' models in one merge.",
         low=1,
         high=64,
         in_loops=False,
@@ -338,13 +322,6 @@ class Config(LearningSettings):
         "Disk space for up to eight earlier shared models of a run; see `p2pnode export --list`. "
         "The last one from before other members' work was dropped is kept in addition.",
     )
-    checkpoint_every_steps: int = setting(
-        0,
-        "Also write a checkpoint after this many local steps (gradients in scalars mode). 0: by "
-        "time only.",
-        low=0,
-        high=1e9,
-    )
     metrics: tuple[str, ...] = setting(
         (),
         "Metric sinks, in addition to the history in the data directory: prometheus (on "
@@ -368,12 +345,6 @@ class Config(LearningSettings):
         True,
         "Exchange status reports with all members: name, model age, training loss, stride, test "
         "metrics and links. `p2pnode status --swarm` and the dashboard depend on them.",
-    )
-    samples_min: int = setting(
-        SAMPLES_MIN,
-        "Warn before sending updates if the node has fewer training samples than this.",
-        low=0,
-        high=1e9,
     )
     limits: str = setting(
         "laptop",
@@ -501,7 +472,7 @@ class Config(LearningSettings):
                 return "with evaluate_only"
             case "min_members" | "patience_s" if not (self.steps or self.evaluate_only):
                 return "in an open-ended run, in which nobody waits"
-            case "local_steps" | "checkpoint_every_steps" | "evaluate_alone":
+            case "local_steps" | "evaluate_alone":
                 return "with evaluate_only" if self.evaluate_only else ""
         return ""
 

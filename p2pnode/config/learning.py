@@ -67,7 +67,7 @@ class LearningSettings:
         CYCLE_S,
         "Minimum interval between rounds, in seconds. Higher values reduce traffic. At the "
         "default, sparse mode skips the wait while all members keep up and either the test loss "
-        "is falling or a custom loop is training. Not tuned.",
+        "is falling or a custom loop is training.",
         low=0,
         high=86_400,
     )

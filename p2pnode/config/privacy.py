@@ -106,16 +106,13 @@ def coarse(samples: int) -> int:
 
 
 def few_samples_warning(samples: int, *, is_private: bool) -> str:
-    """Return the warning for a node with fewer samples than `samples_min`."""
+    """Return the warning for a node with fewer samples than `SAMPLES_MIN`."""
     noun = "sample" if samples == 1 else "samples"
     line = f"this node has only {samples} {noun}"
     if is_private:
-        return with_hints(
-            f"{line}, so its updates are mostly noise", "add data", "lower samples_min"
-        )
+        return with_hints(f"{line}, so its updates are mostly noise", "add data")
     return with_hints(
         f"{line}, so members can rebuild them from its updates",
         "add data",
         "set private (not for `train`)",
-        "to accept that, lower samples_min",
     )

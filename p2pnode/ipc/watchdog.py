@@ -20,11 +20,11 @@ from p2pnode.protocols.api.jobs import Apply, Fingerprint, Merge, Request, TakeS
 BEAT_S = 0.5
 # A node recovers within 30 s of a hang: this timeout, plus 3 to 10 s (measured) to import torch.
 MIN_TIMEOUT_S = 15.0
-# Multiple of the longest silence so far. It allows for swapping and a busy machine. Not tuned.
+# Multiple of the longest silence so far. It allows for swapping and a busy machine.
 TIMEOUT_FACTOR = 20.0
 # The first step may have compiled the model, but on a small device every step is that slow.
 FIRST_STEP_FACTOR = 4.0
-# Before anything is measured: allows for compiling, cold caches and a slow disk. Not tuned.
+# Before anything is measured: allows for compiling, cold caches and a slow disk.
 UNMEASURED_TIMEOUT_S = 600.0
 # For restarts. The first start has no timeout, because it may download data for hours.
 MIN_START_TIMEOUT_S = 120.0

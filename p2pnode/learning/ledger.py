@@ -44,7 +44,7 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.exports import ServedModel
 
 # Training moves the average parameter by less than 1. A larger change than this is implausible,
-# unless it helps on local data, or this node's own parameters have moved nearly as far. Not tuned.
+# unless it helps on local data, or this node's own parameters have moved nearly as far.
 ABSURD_CHANGE = 16.0
 ABSURD_CHANGE_FACTOR = 4.0
 ALONE_UPDATES_MIN = 3  # Fewer may just have been under way when a link failed.

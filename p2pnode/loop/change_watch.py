@@ -16,10 +16,10 @@ from p2pnode.errors import with_hints
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import is_sharded, parameters_of, read_numbers
 
-# More steps than a loss scaler skips, or than a loop accumulates gradients for. Not tuned.
+# More steps than a loss scaler skips, or than a loop accumulates gradients for.
 UNCHANGED_STEPS_MAX = 100
-UNCHANGED_STEPS_MIN = 10  # A plan of at most this many steps gets no warning. Not tuned.
-WATCH_INTERVAL_STEPS = 500  # A watch reads all weights twice, and waits for the GPU. Not tuned.
+UNCHANGED_STEPS_MIN = 10  # A plan of at most this many steps gets no warning.
+WATCH_INTERVAL_STEPS = 500  # A watch reads all weights twice, and waits for the GPU.
 
 MODEL_UNCHANGED = with_hints(
     "warning: your steps don't change the model that was passed to join(), so peers learn "

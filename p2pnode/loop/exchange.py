@@ -32,7 +32,7 @@ from p2pnode.signals import deferring_handlers
 # Rounds get longer, as far as the plan allows, if exchanges take more of the loop's time. That
 # includes its waits, or a member with a short plan would have far fewer rounds than the others.
 EXCHANGE_SHARE_MAX = 0.1
-ABSORBING_COST = 0.25  # Of a fragment, relative to publishing it. Not tuned.
+ABSORBING_COST = 0.25  # Of a fragment, relative to publishing it.
 RECENT_STEPS = 15  # Their median is the duration of a step, so that a validation does not count.
 RECENT_EXCHANGES = 5  # Likewise, so that a garbage collection does not lengthen a round.
 INBOX_UPDATES_MAX = 8
@@ -106,9 +106,10 @@ class Exchange:
         """Return what `LoopModel.exchange` must run at this step, if anything."""
         step_s = median(self._step_times or [0.0]) or math.inf
         self._rounds.record_timing(step_s, is_throttled=time.monotonic() < self._throttled_until)
+        if not self._is_active or self._readers:
+            return None
         is_due = self._loop.steps >= self._rounds.due_step(self._port.terms)
-        has_work = is_due or bool(self._inbox) or self._model.is_outdated
-        return self._run if has_work and self._is_active and not self._readers else None
+        return self._run if is_due or self._inbox or self._model.is_outdated else None
 
     def backlog(self) -> Callable[[], None] | None:
         """Like `work`, only to give the parameters the updates that are already in the sum."""

@@ -37,7 +37,7 @@ UNSEEN_STEPS_MAX = 2
 EMPTY_STEPS_MAX = 20  # In a row. A `GradScaler` skips up to 16 until it has found its scale.
 TIMED_STEPS = 5
 SLOWDOWN_MAX = 2.0
-DELAY_S_MIN = 30.0  # A run that loses less time to the exchange needs no note. Not tuned.
+DELAY_S_MIN = 30.0  # A run that loses less time to the exchange needs no note.
 # A script that clips has this many of its first gradients at one norm, within the tolerance.
 WATCHED_STEPS = 30
 CLIPPED_STEPS_MIN = 3

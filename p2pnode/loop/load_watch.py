@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from p2pnode.learning.hooks.step_hook import StepHook, trains_any
 from p2pnode.protocols.encoding.tensors import is_sharded, parameters_of
 
-SAMPLE_SIZE = 32  # Values per tensor. Not tuned.
+SAMPLE_SIZE = 32  # Values per tensor.
 
 
 class LoadWatch(StepHook):

@@ -77,8 +77,11 @@ class PlannedRun:
     def report_if_due(self) -> None:
         """Tell the node of the latest steps."""
         steps = self._loop.steps
-        is_report_due = steps - self._reported_steps >= self._report_steps or steps == self.plan
-        is_report_due |= time.monotonic() >= self._reported_at + REPORT_S
+        is_report_due = (
+            steps - self._reported_steps >= self._report_steps
+            or steps == self.plan
+            or time.monotonic() >= self._reported_at + REPORT_S
+        )
         if is_report_due and (node := self._waiting.node) is not None:
             self._report(node)
 

@@ -29,7 +29,7 @@ from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify
 from p2pnode.protocols.api.setup import INPUTS_MIN, Setup
 
-MEASURING_FRACTION = 0.05  # Of a plan. Facts that take more steps are skipped. Not tuned.
+MEASURING_FRACTION = 0.05  # Of a plan. Facts that take more steps are skipped.
 # A loop that resumes later is not compared, because a schedule may have lowered its rate.
 RESUMED_STEPS_MAX = 100
 

@@ -13,7 +13,13 @@ from pathlib import Path
 from torch import nn
 
 from p2pnode.config.config import Config
-from p2pnode.config.privacy import EPSILON_MAX, Private, few_samples_warning, parse_private
+from p2pnode.config.privacy import (
+    EPSILON_MAX,
+    SAMPLES_MIN,
+    Private,
+    few_samples_warning,
+    parse_private,
+)
 from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
 from p2pnode.ipc.calls import (
     AwaitUpdates,
@@ -107,7 +113,7 @@ def catch_up(member: Member) -> None:
 def announce_privacy(member: Member) -> None:
     """Show what the member's data and privacy budget mean for the run, after `catch_up`."""
     arguments = member.arguments
-    if member.node is not None and 0 < arguments.samples < member.node.settings.samples_min:
+    if member.node is not None and 0 < arguments.samples < SAMPLES_MIN:
         notify(few_samples_warning(arguments.samples, is_private=member.is_private))
     if member.are_all_private() and member.node is not None:
         notify(ALL_ARE_PRIVATE)

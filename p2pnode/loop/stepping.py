@@ -148,7 +148,7 @@ class Stepper:
         member = self._member
         while True:
             self._exchange()
-            following: _Next = member.waiting.with_node(self._wait_if_held, _Next)
+            following: _Next = member.waiting.with_node(self._wait_if_needed, _Next)
             if following is not _Next.EXCHANGE:
                 return following
 
@@ -167,17 +167,17 @@ class Stepper:
                 code=ErrorCode.TRAINER_FAILED,
             ) from error
 
-    def _wait_if_held(self, node: NodeProcess) -> _Next:
+    def _wait_if_needed(self, node: NodeProcess) -> _Next:
         member = self._member
         exchange = member.session.exchange
 
-        def is_held() -> bool:
+        def must_wait() -> bool:
             is_ahead = member.planned is not None and member.planned.is_ahead(node)
             return node.is_running and (is_ahead or exchange.owes_fragment)
 
         exchange.inspect()
-        if is_held():
-            member.waiting.for_members(lambda: exchange.work() is not None or not is_held())
+        if must_wait():
+            member.waiting.for_members(lambda: exchange.work() is not None or not must_wait())
             return _Next.EXCHANGE
         return _Next.STOP if node.pace.has_run_ended and node.is_running else _Next.STEP
 

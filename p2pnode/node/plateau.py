@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 PLATEAU_STEPS_MIN = 300
-IMPROVEMENT_MIN = 0.01  # A smaller relative decrease of the loss is noise. Not tuned.
+IMPROVEMENT_MIN = 0.01  # A smaller relative decrease of the loss is noise.
 
 
 class PlateauDetector:

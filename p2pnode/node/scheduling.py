@@ -11,7 +11,7 @@ from p2pnode.storage.durable import DISK_BYTES_PER_S
 RETRY_S_MIN = 2.0
 RETRY_S_MAX = 60.0
 
-SAVE_TIME_SHARE_MAX = 0.1  # For checkpoints. Not tuned.
+SAVE_TIME_SHARE_MAX = 0.1  # For checkpoints.
 # The first checkpoint comes sooner than the limit on wear allows, but rounds wait for it.
 FIRST_SAVE_TIME_SHARE = 0.03
 

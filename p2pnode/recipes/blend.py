@@ -16,7 +16,7 @@ from p2pnode.recipes.examples import Examples
 from p2pnode.recipes.lbfgs import minimize
 
 FOLDS = 5
-# In the swarm's standard deviations. Not tuned.
+# In the swarm's standard deviations.
 RANGE_MARGIN = 0.2
 COVERAGE_MIN = 1.6  # How far a member's mean ± 2 deviations reach if it is like the others.
 ERROR_MIN = 1e-30

@@ -28,7 +28,6 @@ CYCLE_RANGE = math.sqrt(12)  # Gives a uniform phase a standard deviation of 1.
 UNUSABLE_CELLS_MAX = 4  # In a column without any usable cell. More suggest another coding.
 
 # Thresholds for doubts about units. They accept the four hospitals of the heart-disease data set.
-# Not tuned.
 UNITS_DISTANCE = 1.5  # Between two means, in sums of both standard deviations.
 UNITS_RATIO = 1.5  # Between two means that are so far apart.
 UNITS_RATIO_ALONE = 8.0  # Between both the means and the standard deviations.

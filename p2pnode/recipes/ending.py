@@ -15,7 +15,7 @@ from p2pnode.recipes.description import ModelName, TableDescription
 from p2pnode.recipes.examples import Examples
 from p2pnode.recipes.optimization import fine_tune, mean_loss, predict, train_alone
 
-BLEND_EXAMPLES_MIN = 50  # With fewer held-out examples, a member keeps the shared model. Not tuned.
+BLEND_EXAMPLES_MIN = 50  # With fewer held-out examples, a member keeps the shared model.
 VERDICT_EXAMPLES_MIN = 20  # Unless it has this many, on which that model is significantly worse.
 
 

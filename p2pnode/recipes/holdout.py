@@ -13,7 +13,7 @@ from hashlib import sha256
 
 VALIDATION_FRACTION = 0.2
 # This many equal examples count as duplicates, and share one role. Further copies are ranked
-# separately, or a frequent case could be held out entirely and never be learned. Not tuned.
+# separately, or a frequent case could be held out entirely and never be learned.
 DUPLICATES_MAX = 5
 RANK_BYTES = 6  # A float64 holds these exactly.
 

@@ -12,7 +12,7 @@ from p2pnode.recipes.manifest import MANIFEST_FILE
 from p2pnode.storage.durable import write_atomically
 
 PREVIOUS_DIRECTORY = "previous"
-PREVIOUS_MAX = 10  # Peers can restart training, and must not fill the disk. Not tuned.
+PREVIOUS_MAX = 10  # Peers can restart training, and must not fill the disk.
 
 
 def keep_previous(out: Path, files: Iterable[str]) -> None:

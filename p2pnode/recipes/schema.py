@@ -20,7 +20,7 @@ TEXT_LENGTH_MIN = 40  # Characters. Longer values, on average, are free text.
 IDENTIFIER_ROWS_MIN = 20  # Fewer distinct integers can be a coincidence.
 IDENTIFIER_DIGITS_MIN = 7
 # A column of numbers and text is categorical if it has few values, such as "0", "1" and "many".
-# Otherwise it is numeric if the text is rare, or only a few words such as "negative". Not tuned.
+# Otherwise it is numeric if the text is rare, or only a few words such as "negative".
 MIXED_CATEGORIES_MAX = 10
 TEXT_SHARE_MAX = 0.05
 TEXT_VALUES_MAX = 3

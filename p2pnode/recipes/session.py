@@ -25,7 +25,7 @@ if TYPE_CHECKING:  # It needs the extra `train`.
     from p2pnode.recipes.description import TableDescription
 
 BEST_FILE = "best.safetensors"
-# A later model replaces the best unless its loss exceeds the lowest by this much. Not tuned.
+# A later model replaces the best unless its loss exceeds the lowest by this much.
 OVERFITTING_SHARE_MAX = 0.01
 OVERFITTING_MAX = 0.001  # An untrained model's loss is about 1.
 _SCORE_KEY = ".score"  # In `BEST_FILE`, beside the weights.

@@ -35,13 +35,12 @@ from p2pnode.storage.directory import NEW_RUN_HINT, SAME_RUN_HINT
 
 # How long a node may have no peers before that is reported. A node that is joining a swarm knows a
 # member's address, so it should connect sooner, and is reported at once if all addresses fail.
-# Not tuned.
 NO_PEERS_GRACE_S = 60.0
 JOINING_GRACE_S = 15.0
-# A conflict normally ends with one download of a checkpoint. Not tuned.
+# A conflict normally ends with one download of a checkpoint.
 CONFLICT_GRACE_S = 120.0
 LABELS_SHOWN = 3
-PLAN_RATIO_MAX = 3  # With 1:4, equal steps gained five points. Not tuned.
+PLAN_RATIO_MAX = 3  # With 1:4, equal steps gained five points.
 SENDING_RATIO_MAX = 3  # Of the time for a planned run's traffic to that for its steps.
 SENDING_S_MIN = 60.0  # A shorter time is not worth a note, and may only measure the latency.
 

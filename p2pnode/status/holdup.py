@@ -17,7 +17,7 @@ from p2pnode.protocols.wire.quoting import list_names
 if TYPE_CHECKING:
     from p2pnode.status.progress import SwarmProgress
 
-BUSY_S = 15.0  # A member that takes no step for this long is named as busy. Not tuned.
+BUSY_S = 15.0  # A member that takes no step for this long is named as busy.
 GET_FINAL_MODEL = (
     "if the run has ended, have a member that has finished it repeat its command with "
     "P2PNODE_SERVE=true"

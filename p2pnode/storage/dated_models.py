@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 DIRECTORY = "models"
 MODELS_MAX = 8
-HORIZON_S = 7 * 86_400  # Only one model that is older than this is worth keeping. Not tuned.
+HORIZON_S = 7 * 86_400  # Only one model that is older than this is worth keeping.
 _PATTERN = "[0-9]*.safetensors"
 
 

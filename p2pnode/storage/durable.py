@@ -25,7 +25,7 @@ ROOM_BYTES_MIN = 1 << 20
 Buffer = bytes | bytearray | memoryview
 
 # Primitives
-DISK_BYTES_PER_S = 50e6  # A slow disk, assumed until a write has been timed. Not tuned.
+DISK_BYTES_PER_S = 50e6  # A slow disk, assumed until a write has been timed.
 
 
 def open_file(path: Path, flags: int) -> int:

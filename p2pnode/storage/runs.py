@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 RUN_FILE = "run.json"
 ROLLBACK_FILE = "rollback.json"
 BLOBS = "blobs"
-# Besides the current run, this many interrupted or missed runs keep their ledgers. Not tuned.
+# Besides the current run, this many interrupted or missed runs keep their ledgers.
 INTERRUPTED_RUNS_MAX = 3
 TRAIN_AGAIN_HINT = (
     "to train again, pass another name as run=, or continue_finished=True to go on from its model"

@@ -28,7 +28,7 @@ from p2pnode.tasks.task import Task
 
 WRAPPERS_MAX = 4  # A buffer is found inside this many nested data sets.
 TEST_EVERY = 5  # Of this many consecutive slots, one holds test data.
-CAPACITY_MIN = 10  # Not tuned.
+CAPACITY_MIN = 10
 EXAMPLE_COPIES = 2  # Normalization layers need two samples.
 
 

@@ -25,7 +25,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 # The largest file, Fashion-MNIST's training images, is 47 MB, or 26 MB compressed.
 MAX_CONTENT_BYTES = 64 << 20
 MAX_DOWNLOAD_BYTES = 64 << 20
-READ_TIMEOUT_S = 20.0  # Not tuned.
+READ_TIMEOUT_S = 20.0
 
 log = logging.getLogger(__name__)
 

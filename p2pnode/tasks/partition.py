@@ -29,7 +29,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 Indices = NDArray[np.int64]
 Split = Callable[[NDArray[Any], int, np.random.Generator], Iterable[ArrayLike]]
 
-SHARD_SAMPLES_MIN = 10  # A node needs this many to validate a merge. Not tuned.
+SHARD_SAMPLES_MIN = 10  # A node needs this many to validate a merge.
 # With many nodes, no draw may give each its minimum. After this many, small parts are topped up.
 MAX_DRAWS = 100
 

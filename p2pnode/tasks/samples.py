@@ -24,7 +24,7 @@ from p2pnode.user_code.errors import failure_location
 if TYPE_CHECKING:
     from p2pnode.tasks.task import Data, Task
 
-# Data up to this size is kept on the device; larger data is copied batch by batch. Not tuned.
+# Data up to this size is kept on the device; larger data is copied batch by batch.
 DEVICE_BYTES_MAX = 1 << 30
 # If this fraction of a batch has the same shape, the remaining samples are treated as mistakes.
 MIN_USUAL_SHAPE_FRACTION = 0.9

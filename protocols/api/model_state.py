@@ -165,6 +165,6 @@ class ModelState:
         return bool(self.ledger)
 
     @property
-    def is_held(self) -> bool:
+    def has_spent_budget(self) -> bool:
         """True if the privacy budget forbids local steps and new offers."""
         return self.privacy is not None and self.privacy.is_over

@@ -30,10 +30,10 @@ from p2pnode.protocols.encoding.tensors import (
 )
 
 # Elements of a tensor that are compared to notice a change. A base of 300 tensors then takes about
-# a megabyte. Not tuned.
+# a megabyte.
 SAMPLE_SIZE = 1024
 # An integer parameter of up to this many elements is a seed or a counter, not a quantized weight.
-# Keras keeps two integers for each dropout layer. Not tuned.
+# Keras keeps two integers for each dropout layer.
 SEED_SIZE_MAX = 8
 # Not int64 and bool, which hold indices and masks that must be equal.
 QUANTIZED_INTEGERS = frozenset({torch.uint8, torch.int8, torch.int16, torch.int32})

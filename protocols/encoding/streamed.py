@@ -24,7 +24,7 @@ from p2pnode.protocols.encoding.tensors import (
     working_dtype,
 )
 
-PIECE_ELEMENTS = 1 << 19  # 2 MiB of float32: little memory, and few calls. Not tuned.
+PIECE_ELEMENTS = 1 << 19  # 2 MiB of float32: little memory, and few calls.
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,7 @@ Model = Mapping[str, Tensor]
 DIGEST_BYTES = 16
 # Elements processed together on a CPU: a block and its scratch stay in the second-level cache.
 BLOCK = 1 << 16
-DEVICE_BLOCK = 1 << 24  # On a GPU, where each operation costs a round trip. Not tuned.
+DEVICE_BLOCK = 1 << 24  # On a GPU, where each operation costs a round trip.
 NAMES_SHOWN = 3  # Tensors that a message lists.
 
 HALF_DTYPES = frozenset({torch.float16, torch.bfloat16})

@@ -21,7 +21,7 @@ from p2pnode.protocols.wire.messages import Offer, SignedOffer
 from p2pnode.protocols.wire.signatures import sign_offer
 
 PENALTY_BAD_MODEL = 60.0  # The model is signed, but does not match the schema or is not finite.
-HARM_THRESHOLD = 3  # An author is reported at this count. Not tuned.
+HARM_THRESHOLD = 3  # An author is reported at this count.
 
 
 class HarmCounts(dict[PeerId, int]):

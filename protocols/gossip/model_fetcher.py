@@ -33,10 +33,10 @@ from p2pnode.protocols.wire.limits import remember
 from p2pnode.protocols.wire.merkle import Digest, chunk_count
 from p2pnode.protocols.wire.messages import Have, Offer
 
-FETCH_LEAD = 2.0  # Older offers are fetched this many fetch durations before a merge. Not tuned.
+FETCH_LEAD = 2.0  # Older offers are fetched this many fetch durations before a merge.
 FETCH_TIME_SMOOTHING = 4  # The newest fetch contributes a quarter of the estimated duration.
 ROUNDS_FRESH = 3  # Rounds that a model may wait, since each merge takes a random subset.
-HAVES_MAX = 8  # Announced models remembered per peer. Not tuned.
+HAVES_MAX = 8  # Announced models remembered per peer.
 
 
 @dataclass(frozen=True, slots=True)

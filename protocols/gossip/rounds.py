@@ -53,8 +53,8 @@ FOLLOWER_WEIGHT = 1e-6
 # A node offers the results of this many merges after its last step, and more while models differ.
 LAST_MERGES_MIN = 10
 LAST_MERGES_MAX = 30
-AGREEING_DISTANCE = 0.01  # Relative to the weights' norm. Not tuned.
-# At the end, a node waits this long for a further model, or this many rounds. Not tuned.
+AGREEING_DISTANCE = 0.01  # Relative to the weights' norm.
+# At the end, a node waits this long for a further model, or this many rounds.
 QUIET_S_MIN = 3.0
 QUIET_ROUNDS = 3
 
@@ -144,7 +144,7 @@ class Rounds:
         # offer together, and every model in a merge would be a full round old.
         fraction = 1 if self._step_s else self._context.randomness.random()
         self._next_round_at = turn.now + self._interval_s * fraction
-        if self._model.is_held or self.merges_only:
+        if self._model.has_spent_budget or self.merges_only:
             self._start_merge(turn)
         elif not self._start_merge(turn):
             self._start_training(turn)
@@ -156,7 +156,7 @@ class Rounds:
             self._is_replaced = False
             self.merges_left = LAST_MERGES_MAX
             self._merged_at = turn.now
-            if self._is_ending and self._model.age and not self._model.is_held:
+            if self._is_ending and self._model.age and not self._model.has_spent_budget:
                 self._publish(turn)
         if self._model.pace.is_frozen:
             return
@@ -209,7 +209,7 @@ class Rounds:
             self.merges_left = LAST_MERGES_MAX
             self._step_s = (turn.now - self._training_started_at) / event.steps
         # Once the privacy budget is spent, a round without steps offers nothing.
-        if event.steps or not self._model.is_held:
+        if event.steps or not self._model.has_spent_budget:
             self._publish(turn)
         self._idle(turn)
 
@@ -247,7 +247,7 @@ class Rounds:
 
     @property
     def _takes_no_steps(self) -> bool:
-        return self.paused or self.merges_only or self._model.is_held
+        return self.paused or self.merges_only or self._model.has_spent_budget
 
     def _is_following(self, offers: Sequence[Offer]) -> bool:
         """Return True if the local model has nothing to add to these models."""
@@ -260,7 +260,7 @@ class Rounds:
         for offer in merged:
             remember(self._merged_ages, offer.author, offer.age, self._limits.scores_max)
         is_due = self.merges_left > 0 or (has_news and not self._is_ending)
-        if is_due and merged and not self._model.is_held:
+        if is_due and merged and not self._model.has_spent_budget:
             self._publish(turn)
         is_apart = self.local.distance > AGREEING_DISTANCE
         spent = 1 if is_apart else LAST_MERGES_MAX // LAST_MERGES_MIN

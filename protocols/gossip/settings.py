@@ -11,7 +11,7 @@ class GossipSettings:
     """Settings of `GossipMode`.
 
     Attributes:
-        local_steps: Optimizer steps per round; fewer while the model is young. Not tuned. MoDeST
+        local_steps: Optimizer steps per round; fewer while the model is young. MoDeST
             uses 5, and the variance correction paper 1.
         fan_out: Active peers that receive an offer after each round. Gossip learning uses 1, and
             epidemic learning log2(n).

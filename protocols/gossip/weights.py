@@ -29,14 +29,14 @@ from collections.abc import Sequence
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import remember
 
-NEWCOMER_AGE = 100  # A younger model is little more than its initial weights. Not tuned.
+NEWCOMER_AGE = 100  # A younger model is little more than its initial weights.
 # How far a much older model may outweigh a newcomer's, if two peers confirm the age.
 NEWCOMER_RATIO_MAX = 16.0
 # Merges even out ages, so only a new or returning node meets models this many times older.
 MUCH_OLDER = 2.0
 # With a single peer, a node approaches that peer's age at most this many times as fast as it
 # trains. Otherwise one attacker could age all nodes and end their learning rate schedules.
-CATCH_UP = 8  # Not tuned.
+CATCH_UP = 8
 CLAIMS_MAX = 16  # About three times the size of the active view.
 
 

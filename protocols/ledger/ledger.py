@@ -68,8 +68,8 @@ from p2pnode.protocols.wire.limits import Limits
 OPEN_ROSTER = Roster()
 EMPTY_LEDGER = SavedLedger()
 
-OWN_MEMORY_SHARE = 1 / 16  # Reserved for this node's entries, which are never refused. Not tuned.
-# Rate limit on each author's new logs. It allows for a node that crashes every 5 s. Not tuned.
+OWN_MEMORY_SHARE = 1 / 16  # Reserved for this node's entries, which are never refused.
+# Rate limit on each author's new logs. It allows for a node that crashes every 5 s.
 NEW_LOGS_PER_S_MAX = 0.2
 NEW_LOGS_BURST_MAX = 512.0
 

@@ -40,7 +40,7 @@ DIGEST_BYTES = 16
 DIGEST_MODULUS = 1 << (8 * DIGEST_BYTES)
 
 # Compaction begins above the first fraction of a limit, and ends at the second. The remaining third
-# of the memory is for entries that are not in the sum yet. Not tuned.
+# of the memory is for entries that are not in the sum yet.
 MEMORY_LEVELS = (2 / 3, 1 / 3)  # Fractions of `ledger_bytes_max`.
 # Fractions of `ledger_logs_max`. They are low, so that a log is idle long before it is forgotten.
 LIVE_LOG_LEVELS = (1 / 2, 1 / 4)

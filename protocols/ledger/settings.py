@@ -14,14 +14,14 @@ from p2pnode.protocols.wire.limits import Limits
 
 # Rounds per author and second. A small model needs 1,500 optimizer steps per second to reach this.
 SPARSE_PER_S_MAX = 50.0
-SPARSE_BURST_MAX = 10_000.0  # Updates at once, after an absence of days. Not tuned.
-SPARSE_LAG_MAX = 64  # Missing updates above which a node catches up before it trains. Not tuned.
+SPARSE_BURST_MAX = 10_000.0  # Updates at once, after an absence of days.
+SPARSE_LAG_MAX = 64  # Missing updates above which a node catches up before it trains.
 SUM_BYTES = 4  # Per parameter in a checkpoint.
 # Rounds that two sides may each publish while apart, and still add them up when they meet. With
 # two, the error of a regression already doubles (docs/design/ledger.md).
 MERGE_ROUNDS_MAX = 1
 # See `HistoryDifference.should_yield`. Two members with 60 rounds each then weigh as much as one
-# with 1,000 rounds. Four newcomers with 12 each weigh as much as one with 156. Not tuned.
+# with 1,000 rounds. Four newcomers with 12 each weigh as much as one with 156.
 WEIGHT_UNIT_ROUNDS = 4
 # The ledger's memory, in checkpoints. At least one checkpoint's worth of entries is then retained,
 # which is what the swarm can produce while a peer with a sufficient link fetches a checkpoint.
@@ -30,22 +30,22 @@ LEDGER_CHECKPOINTS = 3
 # About 5 to 10 updates are then retained.
 LEAN_LEDGER_CHECKPOINTS = 0.5
 # A large model's checkpoint is outdated within minutes, so most late joiners need a new one. The
-# rate limit on such writes allows one in this interval, and a longer burst. Not tuned.
+# rate limit on such writes allows one in this interval, and a longer burst.
 PEER_CHECKPOINT_INTERVAL_S_MAX = 900.0
 LARGE_CHECKPOINTS_BURST_MAX = 6
 # An `Apply` job holds this fraction of an update: a fragment of a fifth, with room to catch up.
 APPLY_FRACTION = 1 / 4
 # A congestion window regains the size of an update in this many round trips, but grows by at most a
-# frame in each. Not tuned.
+# frame in each.
 WINDOW_STEPS_PER_UPDATE = 512
 # An answer to a request for missing entries may have one frame per this many batches in an update.
 # Ten answers per second then deliver entries faster than authors produce them. An answer must leave
 # room in the driver's queue of 256 frames.
 BATCHES_PER_ANSWER_FRAME = 8
 ANSWER_FRAMES_MAX = 128
-UPDATES_IN_FLIGHT = 4  # Queues and bursts hold at least this many updates. Not tuned.
+UPDATES_IN_FLIGHT = 4  # Queues and bursts hold at least this many updates.
 # Missing updates above which a node fetches a checkpoint instead. They cost several checkpoints,
-# but a checkpoint would discard work of this node. Not tuned.
+# but a checkpoint would discard work of this node.
 SPARSE_CATCH_UP_MAX = 256
 # The intervals between hashes of the sum grow with models larger than this. A hash of this many
 # parameters takes 0.2 s on a CPU with SHA extensions, which is 0.3% of the default interval.
@@ -105,10 +105,10 @@ class ScalarsSettings:
 
     Attributes:
         code: Name of the entries' encoding; see `spsa.codes`. It is the same on all nodes.
-        local_steps: Gradients computed in a row before peers' entries are applied. Not tuned.
+        local_steps: Gradients computed in a row before peers' entries are applied.
         cycle_s: Minimum time between the starts of two rounds.
         batch_entries: Entries per signature. With 256, the signature adds a quarter of a byte each.
-        batch_wait_s: Maximum time that an entry waits for its batch to fill. Not tuned.
+        batch_wait_s: Maximum time that an entry waits for its batch to fill.
     """
 
     mode: ClassVar[str] = "scalars"

@@ -41,13 +41,13 @@ SILENCE_HEALTH_MAX = 2  # The highest health score that silence alone can cause.
 PING_TIMEOUT_S = 5.0
 PING_TIMEOUT_S_MIN = 1.0
 PING_TIMEOUT_S_MAX = 20.0
-PING_RETRIES_MAX = 2  # Unanswered pings before a peer is suspected. Not tuned.
+PING_RETRIES_MAX = 2  # Unanswered pings before a peer is suspected.
 # A suspected peer is declared dead after this much further silence, times our health score.
 SUSPECT_S = 10.0
-# A new link is pinged after this long, to measure its round trip. Not tuned.
+# A new link is pinged after this long, to measure its round trip.
 MEASURE_S = 1.0
 HEALTH_SCORE_MAX = 8  # The upper bound S of the awareness multiplier (Lifeguard §IV).
-# A timer this late means that this node is slow, not its peers. Not tuned.
+# A timer this late means that this node is slow, not its peers.
 LATE_TICK_S = 1.0
 
 

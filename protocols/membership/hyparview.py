@@ -48,18 +48,18 @@ from p2pnode.protocols.wire.messages import (
 )
 from p2pnode.protocols.wire.quoting import quote
 
-# Routine exchanges are at least this many round trips apart, to spare slow links. Not tuned.
+# Routine exchanges are at least this many round trips apart, to spare slow links.
 ROUND_TRIPS_PER_INTERVAL = 20.0
 WALK_HOPS_ACTIVE = 6  # Length of a newcomer's random walk (ARWL in the paper).
 WALK_HOPS_PASSIVE = 3  # The hop at which it enters a passive view (PRWL).
-# Rate limit on forwarded joins, so that strangers can't make us flood our peers. Not tuned.
+# Rate limit on forwarded joins, so that strangers can't make us flood our peers.
 WALKS_PER_S_MAX = 20.0
 WALKS_BURST_MAX = 100.0  # A fifth of `frames_burst_max`.
-# Longest backoff for slots above the minimum; in a full swarm, few peers have room. Not tuned.
+# Longest backoff for slots above the minimum; in a full swarm, few peers have room.
 FILL_S_MAX = 10.0
-# Shuffles that come sooner are ignored: 6 bytes can cause a reply of 8 KiB. Not tuned.
+# Shuffles that come sooner are ignored: 6 bytes can cause a reply of 8 KiB.
 SHUFFLE_GAP_S = 2.5
-# Wait for a hello and a neighbor reply before dialing another contact too. Not tuned.
+# Wait for a hello and a neighbor reply before dialing another contact too.
 ASK_S = 1.0
 REACH_S = 10.0  # A full view redials a lost peer or a seed this often.
 

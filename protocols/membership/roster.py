@@ -37,7 +37,7 @@ from p2pnode.protocols.wire.members import (
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
 from p2pnode.protocols.wire.signatures import check_record, sign_record
 
-EARLY_MAX = 64  # Records to keep while the creator is not known yet. Not tuned.
+EARLY_MAX = 64  # Records to keep while the creator is not known yet.
 ParsedRecord = tuple[SignedRecord, MembershipRecord]
 
 

@@ -27,9 +27,9 @@ from p2pnode.protocols.wire.messages import (
     SignedRecord,
 )
 
-# This many records count as one frame, since a new member receives a thousand at once. Not tuned.
+# This many records count as one frame, since a new member receives a thousand at once.
 RECORDS_PER_CHARGE = 4
-# Rate at which one signer's new records are pushed. The rest spread when nodes connect. Not tuned.
+# Rate at which one signer's new records are pushed. The rest spread when nodes connect.
 PUSHES_PER_S = 2.0
 PUSH_BURST = 64.0
 BANNED_TEXT = "it is banned from this swarm"  # A banned member learns nothing else.

@@ -18,8 +18,8 @@ from p2pnode.protocols.wire.identity import PeerId, display_name
 from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.messages import RunNotice, RunStage
 
-NOTICE_INTERVAL_S = 10.0  # Repeated notices show that a link is alive. Not tuned.
-SILENCE_S_MAX = 60.0  # A notice may wait behind initial weights on a slow link. Not tuned.
+NOTICE_INTERVAL_S = 10.0  # Repeated notices show that a link is alive.
+SILENCE_S_MAX = 60.0  # A notice may wait behind initial weights on a slow link.
 REMEMBERED_S = 90.0  # Longer than the wait between two dials, `Limits.redial_s_max`.
 
 

@@ -21,7 +21,7 @@ from p2pnode.protocols.merging.adaptive import MIN_AGREEMENT
 from p2pnode.protocols.merging.comparison import PairwiseSimilarity, compare, distances, sample
 
 # Number of remembered models, from about five merges. A longer history would lag behind a fast
-# swarm. Not tuned.
+# swarm.
 HISTORY_LENGTH = 16
 # The typical distance is the lower quartile, because half of a few peers may be attackers. Honest
 # models were up to twice as far. 1.5 times the median works too, except against scaled-up models.

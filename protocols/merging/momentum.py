@@ -18,7 +18,7 @@ from p2pnode.protocols.merging.base import LOCAL_ROLES, ModelReader
 
 # Weight of the local model's progress, relative to the merged model's.
 LOCAL_PROGRESS_WEIGHT = 0.5
-# Squared distance over squared norm. With permuted units it is nearly 2. Not tuned.
+# Squared distance over squared norm. With permuted units it is nearly 2.
 UNRELATED_DISTANCE = 0.5
 FULL_MOMENTUM_STEPS = 5  # After longer rounds, full momentum overshoots (measured).
 

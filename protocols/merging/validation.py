@@ -17,7 +17,7 @@ from p2pnode.protocols.merging.comparison import SampledModel, relative_distance
 from p2pnode.protocols.merging.distance_weighting import DistanceWeighting
 
 BASELINE_UPDATE_RATE = 0.25  # Per merge. Rates from 0.125 to 0.25 refused the same honest merges.
-REPLACEMENT_TOLERANCE = 3.0  # Times the untrained loss, in addition to `limit`. Not tuned.
+REPLACEMENT_TOLERANCE = 3.0  # Times the untrained loss, in addition to `limit`.
 RETRIES_MAX = 2  # Each retry costs a merge and an evaluation.
 # A model whose weight factor is below this is excluded from the merge, and reported.
 HARMFUL_WEIGHT_FACTOR = 0.01

@@ -27,12 +27,12 @@ from p2pnode.protocols.wire.merkle import Digest
 # Weight of the local model if a round's base model already includes its progress. It is not zero
 # because merges down-weight unusually distant models, which protects against a poisoned aggregate.
 SUPERSEDED_WEIGHT = 0.01
-HARMFUL_RETRY_PERIOD = 4  # Follow one in this many rounds of a harmful aggregator. Not tuned.
+HARMFUL_RETRY_PERIOD = 4  # Follow one in this many rounds of a harmful aggregator.
 
 # With one attacker in ten members, these values skip validation for one merge in a thousand.
 MAX_REJECTIONS = 3
-INITIAL_SKIPPED_MERGES = 8  # Not tuned.
-MAX_DOUBLINGS = 6  # Not tuned.
+INITIAL_SKIPPED_MERGES = 8
+MAX_DOUBLINGS = 6
 
 
 class ValidationBackoff:

@@ -63,7 +63,7 @@ from p2pnode.protocols.wire.messages import ForwardedOffer, Message, SignedOffer
 
 # Up to this round-trip time, the default timeouts (1.5 s without a heartbeat) cover four hops.
 NOMINAL_ROUND_TRIP_S = 0.25
-REST_ROUNDS = 20  # Not tuned.
+REST_ROUNDS = 20
 # At the end, a member keeps its own model if the last one has not begun to arrive by then.
 LAST_MODEL_WAIT_S = 60.0
 
@@ -115,9 +115,9 @@ class ModestMode(LearningMode):
         return self._state
 
     @property
-    def _is_held(self) -> bool:
+    def _has_spent_budget(self) -> bool:
         """True if the privacy budget prevents this node from training and starting rounds."""
-        return self._context.model.is_held
+        return self._context.model.has_spent_budget
 
     @property
     def _paused(self) -> bool:
@@ -125,7 +125,7 @@ class ModestMode(LearningMode):
 
     def _wants_steps(self, age: int) -> bool:
         has_steps_left = self._wake_rule.steps_left(age) > 0
-        return has_steps_left and self._wake_rule.pause is None and not self._is_held
+        return has_steps_left and self._wake_rule.pause is None and not self._has_spent_budget
 
     @property
     def _may_lead(self) -> bool:
@@ -192,10 +192,12 @@ class ModestMode(LearningMode):
         self._joined_at = turn.now
         can_fetch = not self._paused and self._context.server.bulk
         is_willing = self._wake_rule.may_train and self._wake_rule.steps_left(state.round.age) > 0
-        can_train = can_fetch and is_willing and not self._is_held
+        can_train = can_fetch and is_willing and not self._has_spent_budget
         last_adopted = local.origin.last if local.origin else 0
         rounds_missed = (state.round.number - last_adopted) % ROUND_MODULUS
-        needs_refresh = self._is_held or state.round.is_last or rounds_missed >= REST_ROUNDS
+        needs_refresh = (
+            self._has_spent_budget or state.round.is_last or rounds_missed >= REST_ROUNDS
+        )
         is_sampled = can_train and state.is_sampled(self._me)
         state.take_role(turn.now, is_sampled=is_sampled, needs_refresh=can_fetch and needs_refresh)
 
@@ -230,7 +232,7 @@ class ModestMode(LearningMode):
         if not state.is_trainer:
             return False
         if not local.is_trained:
-            if not self._is_held:
+            if not self._has_spent_budget:
                 plan = self._context.model.pace.plan or math.inf
                 local.train(self._settings.local_steps, max(1, plan - state.round.age), turn)
             return False
@@ -301,7 +303,7 @@ class ModestMode(LearningMode):
     def _owes_last_round(self) -> bool:
         """True if this node has finished, and its peers may not have the final model."""
         model = self._context.model
-        if not (model.pace.is_frozen and model.age) or self._is_held:
+        if not (model.pace.is_frozen and model.age) or self._has_spent_budget:
             return False
         return self._state is None or not self._state.round.is_last
 

@@ -28,7 +28,7 @@ from p2pnode.protocols.wire.messages import ForwardedOffer, Offer, SignedOffer
 
 RESERVED_SLOTS = 3  # For a round's base model, its result, and the local model.
 # Models in transit through a node: twice the usual sample size. The cache grows if more members
-# train. Not tuned.
+# train.
 CACHED_MODELS_MAX = 24
 
 

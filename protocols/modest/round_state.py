@@ -27,10 +27,10 @@ from p2pnode.protocols.wire.merkle import Digest
 # After this many missed heartbeats a node tries another route, before it suspects the aggregator.
 MAX_MISSED_HEARTBEATS = 2
 # While fewer than half of the models have arrived, the aggregator waits this many times its own
-# training time. Not tuned.
+# training time.
 STRAGGLER_FACTOR = 3.0
 ANSWER_S_MAX = 20.0  # Upper bound on the time that a sampled trainer has to answer.
-# Interval at which messages to the aggregator are resent during a round. Not tuned.
+# Interval at which messages to the aggregator are resent during a round.
 AGAIN_S = 5.0
 
 

@@ -23,12 +23,12 @@ from p2pnode.protocols.wire.merkle import Digest
 NUM_POSITIONS = 1 << 32  # A share of this size samples every member.
 
 # The sample size varies and some members are offline, so the target is raised by this many standard
-# deviations: by a quarter for ten trainers. Not tuned.
+# deviations: by a quarter for ten trainers.
 OVERSAMPLING = 0.8
 MEMBERS_MAX = 4096  # In a larger swarm, several members begin a first round.
 ASSUMED_MEMBERS = 64  # By a member of an open swarm that has no peers.
-LOT_BASE = 8  # A lot that is this many times as high waits for one more round trip. Not tuned.
-SHARE_SMOOTHING = 0.5  # How far the share moves toward the last round's ideal value. Not tuned.
+LOT_BASE = 8  # A lot that is this many times as high waits for one more round trip.
+SHARE_SMOOTHING = 0.5  # How far the share moves toward the last round's ideal value.
 
 
 def sample_position(peer: PeerId, base: Digest) -> int:

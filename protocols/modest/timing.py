@@ -18,14 +18,14 @@ from p2pnode.protocols.modest.settings import ModestSettings
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import remember
 
-STALL_FACTOR = 10.0  # Restart a round without a result after this many training times. Not tuned.
-WATCH_ROUNDS = 2.0  # Round lengths for which trainers wait for news of the next round. Not tuned.
-MAX_MISSED_SUCCESSORS = 3  # Successors that may miss their turn before a restart. Not tuned.
+STALL_FACTOR = 10.0  # Restart a round without a result after this many training times.
+WATCH_ROUNDS = 2.0  # Round lengths for which trainers wait for news of the next round.
+MAX_MISSED_SUCCESSORS = 3  # Successors that may miss their turn before a restart.
 # A fraction of `cycle_s`. A node that joined late follows each round this much sooner.
 CATCH_UP_FRACTION = 0.1
 # Ignore a failed aggregator for this many times the time it wasted, so at most a tenth is lost.
 SUSPENSION_FACTOR = 10.0
-# An idle node starts a round if it has received no news of one for this long. Not tuned.
+# An idle node starts a round if it has received no news of one for this long.
 REST_SILENCE_S = 30.0
 
 

@@ -46,7 +46,7 @@ LIFETIME_S_MAX = 86_400
 EVALUATION_BYTES_MAX = 6 * 1024  # Fits three 64-bit counts for each of 200 classes.
 SUSPICIONS_MAX = 16
 UNPOOLED_SPACING = 5  # Nobody waits for a report without sums, so it may be this much rarer.
-GRACE_S_MIN = 5.0  # For a refutation to arrive. A larger swarm gets longer. Not tuned.
+GRACE_S_MIN = 5.0  # For a refutation to arrive. A larger swarm gets longer.
 
 # Ages of a record, in exchange intervals.
 REFRESH_UNCHANGED = 15

@@ -52,15 +52,15 @@ FREEZE_STEPS_MIN = 30
 FINALS_MIN = 2  # Of an open-ended run, so that no member freezes the others at its own values.
 # In a planned run, final records are awaited until the ledger has grown by this factor.
 FREEZE_DELAY = 1.2
-# A record is stale once the ledger has grown by this factor, and newer ones exist. Not tuned.
+# A record is stale once the ledger has grown by this factor, and newer ones exist.
 STALE_GROWTH = 1.25
 # A member publishes again once the ledger has grown by this factor, or it has published this much.
 REFRESH_GROWTH = 1.1
 UPDATE_BYTES_PER_RECORD_BYTE = 5
 NUMBERS_PER_STEP = 64  # Leaves numbers for the merges that follow the last step.
 OPEN_AUTHORS_MIN = 3
-STALE_STEPS = 200  # Without a merge, in a mode without a ledger. Not tuned.
-OUTDATED_GROWTH = 2  # Statistics of models that are this many times as old don't fit. Not tuned.
+STALE_STEPS = 200  # Without a merge, in a mode without a ledger.
+OUTDATED_GROWTH = 2  # Statistics of models that are this many times as old don't fit.
 
 CHANNEL_BYTES = 8  # A mean and a variance; see `PooledStatistics`.
 PART_BYTES = 1024 * CHANNEL_BYTES

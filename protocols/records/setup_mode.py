@@ -32,7 +32,6 @@ from p2pnode.protocols.wire.messages import CLASSES_BYTES_MAX, RecordKind, trunc
 from p2pnode.protocols.wire.quoting import quote
 
 # The wait for the run's setup. A planned run's starter keeps pace, but its first step may be slow.
-# Not tuned.
 WAIT_S = 5.0
 PLANNED_WAIT_S = 300.0
 WAIT_FRACTION = 0.1  # Of a plan. It exceeds a member's lead plus the steps that a loop measures.

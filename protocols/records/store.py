@@ -46,7 +46,7 @@ EXCHANGE_S_MIN = 1.0  # Between two version vectors to one peer.
 RECORDS_PER_S = 10.0  # Spaces an author's pushes, and the version vectors of a large table.
 PUSH_RECORDS_MAX = 64  # If they are large, they take half of the burst that a link allows.
 FLOOD_S = 0.02  # Between two pushes of flooded records.
-REPAIR_S_MIN = 30.0  # Changes spread at once, so only losses need repair. Not tuned.
+REPAIR_S_MIN = 30.0  # Changes spread at once, so only losses need repair.
 UNANSWERED_MAX = 8  # A peer that ignores this many exchanges in a row has no such store.
 # Records count against a link's rate limit as one frame per this many signature checks or bytes.
 CHECKS_PER_CHARGE = 2

@@ -35,7 +35,7 @@ from p2pnode.protocols.wire.identity import PeerId, display_name, peer_text
 from p2pnode.protocols.wire.limits import remember
 from p2pnode.protocols.wire.merkle import Digest
 
-PROBATION_ROUNDS = 200  # Doubles after each failed probation. Not tuned.
+PROBATION_ROUNDS = 200  # Doubles after each failed probation.
 KEEP_MAX = 0.5  # The side that yields has less weight, even if it has more entries.
 DOUBLINGS_MAX = 10
 SOURCES_MAX = 64  # Limits each table of sources.

@@ -55,8 +55,8 @@ from p2pnode.protocols.wire.entries import AuthorSummary
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits, remember
 
-FINGERPRINTS_KEPT = 16  # For comparison with peers that are slightly ahead or behind. Not tuned.
-USUAL_LAG_ROUNDS = 8  # Per author, between two connected nodes. Not tuned.
+FINGERPRINTS_KEPT = 16  # For comparison with peers that are slightly ahead or behind.
+USUAL_LAG_ROUNDS = 8  # Per author, between two connected nodes.
 NO_FINGERPRINT = (bytes(16), bytes(16))
 IDLE_SUMMARY_S = 1.0  # While training is paused, users are waiting for the nodes to agree.
 

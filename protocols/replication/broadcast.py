@@ -40,7 +40,7 @@ from p2pnode.protocols.wire.entries import SignedBatch
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits, remember
 
-PRUNE_RETRY_S = 5.0  # In case a prune was lost. Not tuned.
+PRUNE_RETRY_S = 5.0  # In case a prune was lost.
 
 
 class Broadcast:

@@ -18,7 +18,7 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
 
-# A fresh checkpoint lacks at most this fraction of what the peer lacks. Not tuned.
+# A fresh checkpoint lacks at most this fraction of what the peer lacks.
 STALENESS_MAX = 1 / 8
 WRITE_OVERHEAD_BYTES = 1 << 16  # The database commit that goes with each checkpoint (measured).
 OLD_CHECKPOINTS_MAX = 3  # Replaced checkpoints that stay on disk while peers are fetching them.

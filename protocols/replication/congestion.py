@@ -18,13 +18,13 @@ INITIAL_WINDOW = 1 << 10  # One second at 8 kbit/s.
 WINDOW_MIN = 1 << 9
 WINDOW_MAX = 2 << 20  # About 200 frames of small batches. A driver queues 256.
 
-# A longer round trip implies a queue; two satellite hops take 1.2 s. Not tuned.
+# A longer round trip implies a queue; two satellite hops take 1.2 s.
 ROUND_TRIP_S_MAX = 3.0
-# Extra delay that indicates a queue. It is generous because training delays pongs too. Not tuned.
+# Extra delay that indicates a queue. It is generous because training delays pongs too.
 QUEUE_DELAY_S = 1.0
 MIN_ROUND_TRIP_GROWTH = 1.005  # Per pong, so that the minimum follows a link that gets slower.
-PONG_TIMEOUT_S = 10.0  # Plus four round trips. Not tuned.
-REPEAT_S_MIN = 0.2  # Until an urgent ping is repeated. Not tuned.
+PONG_TIMEOUT_S = 10.0  # Plus four round trips.
+REPEAT_S_MIN = 0.2  # Until an urgent ping is repeated.
 TOKEN_MODULUS = 1 << 32
 
 

@@ -44,7 +44,7 @@ _HAS_TOTALS = 8  # A flag beside the `VectorKind`.
 
 ROW_BYTES = _ROW.size
 SUMMARY_BYTES = HEADER_BYTES + 61 + FRAME_OVERHEAD_BYTES  # With up to 65,535 entries.
-# Authors per request. The others are requested from other peers meanwhile. Not tuned.
+# Authors per request. The others are requested from other peers meanwhile.
 ASK_ITEMS_MAX = 64
 
 Tag = Annotated[bytes, exactly(TAG_BYTES)]

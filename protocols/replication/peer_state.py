@@ -37,7 +37,7 @@ from p2pnode.protocols.wire.messages import Ping
 
 NEVER = -math.inf
 HANDSHAKE_S_MAX = 2.0  # A link may be up for a long time before its peer becomes active.
-# Initial delay before an unanswered comparison is retried. It doubles. Not tuned.
+# Initial delay before an unanswered comparison is retried. It doubles.
 COMPARE_RETRY_S = 2.0
 # A peer may push this many times as much as this node would, because frames bunch up in transit.
 PUSH_TOLERANCE = 2.5
@@ -45,7 +45,7 @@ ASKS_PER_S_MAX = 20.0  # Requests answered per link. A node sends at most half a
 ASKS_BURST_MAX = 40.0
 MAX_TIMEOUT_DOUBLINGS = 2
 TIMEOUT_S_MAX = 20.0  # Enough for a 12 kB frame at 10 kbit/s, or a large batch at 50.
-FRAME_GROWTH_MAX = 4.0  # The time of a much smaller frame is mostly latency. Not tuned.
+FRAME_GROWTH_MAX = 4.0  # The time of a much smaller frame is mostly latency.
 FRAME_TIME_DECAY = 0.9  # Decay of the slowest frame time, per frame.
 SLOW_LINK_BYTES_PER_S = 1000  # A vector is not repeated before such a link could have carried it.
 # Traffic allowed for summaries, and for vectors, as a fraction of a link's entry bytes.

@@ -38,12 +38,11 @@ from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits, remember
 
-# How long a push may lag behind another peer's announcement, in addition to two round trips. Not
-# tuned.
+# How long a push may lag behind another peer's announcement, in addition to two round trips.
 IN_FLIGHT_S = 0.1
-# A returning node waits for more peers, so that the first need not send everything. Not tuned.
+# A returning node waits for more peers, so that the first need not send everything.
 SOURCE_WAIT_S = 1.0
-# How long an answer may occupy a link. Shorter answers would leave it mostly idle. Not tuned.
+# How long an answer may occupy a link. Shorter answers would leave it mostly idle.
 ANSWER_S = 8.0
 
 

@@ -35,16 +35,16 @@ from p2pnode.protocols.wire.limits import Limits, remember
 OVERHEAD_FACTOR = 2  # Requests, duplicates and membership use half of a link of 8 kbit/s.
 AGGREGATED_UPDATES = 4  # That a member sends or receives in a round of in-network aggregation.
 # One member can make rounds last `silence_s_max`, or this multiple of the time in which an update
-# reaches half of the neighbors. Not tuned.
+# reaches half of the neighbors.
 SLOWDOWN_MAX = 16
-# A checkpoint takes many rounds, but only once, so its delay counts less. Not tuned.
+# A checkpoint takes many rounds, but only once, so its delay counts less.
 CHECKPOINT_FACTOR = 0.25
-RECOVERY_FACTOR = 0.5  # An interval that ends sooner than this floods the link again. Not tuned.
+RECOVERY_FACTOR = 0.5  # An interval that ends sooner than this floods the link again.
 FRAGMENTS_TRACKED_MAX = 16
-MEASUREMENTS = 10  # The uplink's speed is the mean over this many fragments. Not tuned.
+MEASUREMENTS = 10  # The uplink's speed is the mean over this many fragments.
 COPY_S_MIN = 0.001
 COPY_CHANGE_MIN = 1.5  # A factor. Routes would follow the noise of the measurements.
-SILENCE_S = 1.0  # Neighbors count as silent after this, plus twice the oldest age. Not tuned.
+SILENCE_S = 1.0  # Neighbors count as silent after this, plus twice the oldest age.
 
 
 def wire_bytes(code: SparseCode) -> int:

@@ -22,9 +22,9 @@ from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
 
-MIN_CONTRIBUTION = 1 / 8  # An author's total size, relative to one round of this node. Not tuned.
-SILENT_ROUNDS_MAX = 3  # Not tuned.
-ROUND_S_MIN = 1.0  # Shorter rounds count as this long, because networks jitter. Not tuned.
+MIN_CONTRIBUTION = 1 / 8  # An author's total size, relative to one round of this node.
+SILENT_ROUNDS_MAX = 3
+ROUND_S_MIN = 1.0  # Shorter rounds count as this long, because networks jitter.
 # Bounds on how fast the estimate of a round's length changes. A long absence must not count as a
 # slow round, nor a burst of repaired entries as a fast round.
 ROUND_GROWTH_MAX = 4.0

@@ -59,7 +59,7 @@ from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import RunKind
 
 # Peers have made the updates that arrive so soon after a pause while this node still trained. If
-# those were judged, members that pause together would serve different models. Not tuned.
+# those were judged, members that pause together would serve different models.
 PAUSE_GRACE_ROUNDS = 2
 # Once aggregation has ended, its members count for this many rounds, until their updates arrive.
 FORMER_MEMBERS_ROUNDS = 2
@@ -419,9 +419,12 @@ class Rounds:
     def is_outdated(self) -> bool:
         """True if `follow_model` has something to follow."""
         model = self._model
-        has_changed = self.pace is not model.pace or self.statistics is not model.statistics
-        has_changed |= self.is_paused != self._must_pause
-        return has_changed or self._setup_check is not model.setup_check
+        return (
+            self.pace is not model.pace
+            or self.statistics is not model.statistics
+            or self._setup_check is not model.setup_check
+            or self.is_paused != self._must_pause
+        )
 
     def follow_model(self, now: float, *, is_training: bool) -> None:
         """Follow the pace of a planned run, and pause or resume."""
@@ -431,11 +434,21 @@ class Rounds:
         self.statistics = self._model.statistics
         self.is_finishing |= self.pace.has_stopped
         self._follow_pause(now)
-        is_resting = self.pace.has_end and not self.pace.plan and self.is_paused
-        may_publish = not (self._model.is_held or self.pace.has_missed_end or is_resting)
-        may_publish &= self._settings.trains_without_entries  # Otherwise no progress is left.
-        if self.is_finishing and not (may_publish or is_training):
+        if self.is_finishing and not is_training and not self._may_owe_update:
             self.has_finished = True
+
+    @property
+    def _may_owe_update(self) -> bool:
+        """False if a finishing node need not ask its trainer for a last update."""
+        if not self._settings.trains_without_entries:
+            return False  # Every step is published already.
+        if self._model.has_spent_budget:
+            return False  # It takes no further job, so the others would wait for it forever.
+        if self.pace.has_missed_end:
+            return False  # An update would change the model with which the others have ended.
+        # Nobody would resume a paused member once the creator has ended the run.
+        has_creator_ended_run = self.pace.has_end and not self.pace.plan
+        return not (has_creator_ended_run and self.is_paused)
 
     @property
     def _must_pause(self) -> bool:
@@ -466,7 +479,7 @@ class Rounds:
             self._replicator.anti_entropy.announce(
                 is_behind=self.throttle.is_behind, interval_s=self.delivery.limit_interval_s
             )
-        self._is_blocked = self.throttle.should_block() or self._model.is_held
+        self._is_blocked = self.throttle.should_block() or self._model.has_spent_budget
         if self._is_improving:
             self._schedule.update_credit(turn.now)
 
@@ -500,9 +513,13 @@ class Rounds:
     @property
     def has_come_to_rest(self) -> bool:
         """True if the members have trained together to the end, but this node keeps its model."""
-        rule = self._wake_rule
-        has_helped = rule.pause is PauseReason.IDLE and rule.has_kept_up and self._has_new_rounds
-        return self.verdict is Verdict.WORSE and has_helped and not self.is_swarm_training
+        if self.verdict is not Verdict.WORSE or self.is_swarm_training:
+            return False
+        if self._wake_rule.pause is not PauseReason.IDLE:
+            return False  # Its user has paused it, so the model was trained without its data.
+        if not self._wake_rule.has_kept_up:
+            return False  # A peer has trained on alone, and may have pulled the model its way.
+        return self._has_new_rounds
 
     def take_rest(self) -> bool:
         """Return `has_come_to_rest`, which is then False until further rounds."""

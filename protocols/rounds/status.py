@@ -81,7 +81,7 @@ class LedgerStatus:
         planned_bytes: The least that this node sends and receives for the rest of its plan.
         forecast: How long its steps and its traffic take in a planned run.
         held_back: Why this node is not publishing, or None.
-        paused: True if the node publishes nothing: it is paused, held by its loop, or idle
+        paused: True if the node publishes nothing: it is paused, stopped by its loop, or idle
             like its peers.
         settled: True if nothing is pending, unpublished or missing, and `state_digest` is current.
         caught_up: True once the sum holds what the first peers had when they connected.

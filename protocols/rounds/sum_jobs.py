@@ -167,7 +167,7 @@ class SumJobs:
         if (job := adoption.take_job()) is not None:
             return job
         if can_train and has_applied_backlog:
-            return self._rounds.start(now)
+            return self._rounds.start(now)  # Or a steady flow of entries would prevent all steps.
         if self.pending or self.needs_empty_job:
             return self._apply(now)
         if now >= self._fingerprint_at:

@@ -22,7 +22,7 @@ from p2pnode.protocols.replication.replicator import Replicator
 from p2pnode.protocols.rounds.status import HoldReason, Lag
 from p2pnode.protocols.wire.limits import Limits
 
-CATCH_UP_COOLDOWN_FACTOR = 10  # Catching up takes at most a tenth of the time. Not tuned.
+CATCH_UP_COOLDOWN_FACTOR = 10  # Catching up takes at most a tenth of the time.
 LAG_ROUNDS_MAX = 1.0  # One update of each author may be on its way.
 BEHIND_S = 2.0  # A lag counts once it has lasted this long, because a busy peer answers late.
 

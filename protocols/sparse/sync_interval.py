@@ -29,7 +29,7 @@ AUTHORS_PER_FIRST_STEP = 4  # A crowd's short rounds would be too much traffic.
 PLANNED_ROUNDS = 100  # A short plan has shorter rounds, so that there is room for this many.
 PLANNED_ROUNDS_MIN = 25
 # Until its updates have had room for each parameter four times, a member's remainder may hold
-# much of what it has learned. Not tuned.
+# much of what it has learned.
 UPDATES_MIN = 4 * COMPRESSION_RATIO
 LAST_ROUND_FRACTION_MAX = 0.02
 FRAGMENTS_MAX = 5

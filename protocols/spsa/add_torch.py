@@ -20,7 +20,7 @@ ENTRIES_MAX = (1 << 24) // 255  # Entries per product, so that its sums are exac
 # Bits unpacked at a time: 4 MiB of float32. Of the sizes from 2^16 to 2^22, this was the fastest
 # overall for 64 to 2048 entries.
 UNPACKED_CPU = 1 << 20
-UNPACKED_DEVICE = 1 << 26  # 256 MiB, since a GPU prefers a few large steps. Not tuned.
+UNPACKED_DEVICE = 1 << 26  # 256 MiB, since a GPU prefers a few large steps.
 
 
 def add(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64]) -> None:

@@ -34,7 +34,7 @@ SHIFT_MAX = 30  # 1.0 must fit into the sum's 31 bits.
 HORIZON_MAX = 1 << 32  # Entries: a century at one per second.
 PEAK_BITS = 8  # Extra fractional bits, for small learning rates.
 WEIGHT_MAX = (1 << 31) - 1  # The largest int32.
-DECAY_MIN = 1 / 32  # Smaller gradients would leave the range of the codes. Not tuned.
+DECAY_MIN = 1 / 32  # Smaller gradients would leave the range of the codes.
 
 N = TypeVar("N", int, Integers)
 

@@ -27,7 +27,7 @@ PENALTY_BAD_WANT = 20.0
 # A peer's quota refills by one fetch in this time: a device may restart 50 times a day.
 SERVE_AGAIN_S = 600.0
 SERVE_READERS_MAX = 64  # Readers per model whose requests are counted: twice `links_max`.
-# An older model is still served while it is requested this often. Not tuned.
+# An older model is still served while it is requested this often.
 SERVE_IDLE_S_MAX = 15.0
 
 

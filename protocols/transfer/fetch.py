@@ -39,7 +39,7 @@ WITHHOLD_TIMEOUTS = 4  # For this many timeouts, a source may deliver only other
 _MISSING = 0
 _REQUESTED = 1
 _STORED = 2
-# After this delay, an idle source helps with the last chunks. Not tuned.
+# After this delay, an idle source helps with the last chunks.
 ENDGAME_S = 2.0
 
 

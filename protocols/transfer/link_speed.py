@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 
-PACE_WEIGHT = 0.25  # Weight of the newest chunk: about four chunks (1 MiB) count. Not tuned.
-WORST_GAP_DECAY = 0.98  # Per chunk, so the longest gap halves in 34 chunks. Not tuned.
+PACE_WEIGHT = 0.25  # Weight of the newest chunk: about four chunks (1 MiB) count.
+WORST_GAP_DECAY = 0.98  # Per chunk, so the longest gap halves in 34 chunks.
 # The shortest timeout for a chunk. Even a fast peer is silent for a while when it trains or its
-# disk is busy. Not tuned.
+# disk is busy.
 CHUNK_GAP_S_MIN = 5.0
 
 

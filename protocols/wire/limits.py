@@ -49,12 +49,12 @@ class Limits:
 
     # Membership. HyParView (Leitão et al. 2007) §4.3 uses views of 5 and 30 for 10,000 nodes
     active_view_max: int = 5  # A fan-out of 4, plus one, as in the paper.
-    active_view_min: int = 3  # Below this, a node looks for peers at once. Not tuned.
+    active_view_min: int = 3  # Below this, a node looks for peers at once.
     # In a planned run of up to this many members, all are linked, which loads uplinks equally.
     mesh_members_max: int = 10
     shuffle_passive_max: int = 4  # Contacts from the passive view in a shuffle (kp).
     shuffle_s: float = 10.0  # Not specified in the paper. A shuffle costs a few hundred bytes.
-    # A full view swaps in a random contact this often, to break up cliques. Not tuned.
+    # A full view swaps in a random contact this often, to break up cliques.
     swap_s: float = 30.0
     ping_interval_s: float = 5.0  # Silence before a ping (memberlist: 1 s on a LAN, 5 s on a WAN).
     # Control frames per link. Honest peers send a few, or most of this while epochs are very short.
@@ -76,8 +76,8 @@ class Limits:
     scores_max: int = 1024
 
     # Membership records
-    roster_max: int = 1024  # Members, 400 bytes each. Not tuned.
-    bans_max: int = 1024  # Each takes 8 bytes per member. Not tuned.
+    roster_max: int = 1024  # Members, 400 bytes each.
+    bans_max: int = 1024  # Each takes 8 bytes per member.
 
     # Presence
     # Members whose records are stored, 7 kB at most. A larger graph would be unreadable.
@@ -98,20 +98,20 @@ class Limits:
     # seen; with a fifth, it keeps none. It recovers by the third round either way.
     own_share_min: float = 1 / 3
     # How long an offer waits for its fetch, and a model for its merge, unless three rounds take
-    # longer. A slower fetch yields its slot to others. Not tuned.
+    # longer. A slower fetch yields its slot to others.
     offer_age_s_max: float = 600.0
-    # A model is stale this long after it first left its author, downtime included. Not tuned.
+    # A model is stale this long after it first left its author, downtime included.
     model_age_s_max: float = 259_200.0
-    # Longest duration of a fetch that still makes progress: 170 MB at 64 kbit/s. Not tuned.
+    # Longest duration of a fetch that still makes progress: 170 MB at 64 kbit/s.
     fetch_s_max: float = 21_600.0
     fetches_max: int = 4  # Concurrent fetches. Memory is reserved only for these.
     fetch_bytes_max: int = 16 << 30  # Total size of all fetches.
-    # Partly fetched models that wait for a source; they count in fetch_bytes_max. Not tuned.
+    # Partly fetched models that wait for a source; they count in fetch_bytes_max.
     parked_fetches_max: int = 4
     window_chunks: int = 16  # Chunks requested at a time: 4 MiB in flight per transfer and source.
-    # With several sources, each is asked for what it delivers in this time. Not tuned.
+    # With several sources, each is asked for what it delivers in this time.
     window_s: float = 2.0
-    # The timeout for a chunk without a measurement. Longer silence is penalized. Not tuned.
+    # The timeout for a chunk without a measurement. Longer silence is penalized.
     chunk_gap_s_max: float = 60.0
     have_chunks_min: int = 8  # Smaller fetched models are not worth announcing with `Have`.
     serve_factor_max: int = 3  # How many times in a row a peer may fetch the same model.
@@ -127,25 +127,25 @@ class Limits:
     # Entries per signature. At up to four bytes each, a batch fits into a frame.
     batch_entries_max: int = 1024
     # Logs that are listed, at 80 bytes each in a checkpoint. Each start of a member begins one.
-    # Those that have been idle longest are forgotten. Not tuned.
+    # Those that have been idle longest are forgotten.
     ledger_logs_max: int = 8192
     # Memory for uncompacted batches. The ledger is compacted each time that a third of it has
-    # arrived. `sparse` raises it for large models. Not tuned.
+    # arrived. `sparse` raises it for large models.
     ledger_bytes_max: int = 8 << 20
     # Replaces `ledger_bytes_max` for compaction, if it is lower and no peer is likely to need older
-    # entries. `sparse` raises it for large models. Not tuned.
+    # entries. `sparse` raises it for large models.
     ledger_lean_bytes_max: int = 64 << 20
-    # How long a peer may need them after its link was lost, or after a conflict. Not tuned.
+    # How long a peer may need them after its link was lost, or after a conflict.
     full_history_s: float = 600.0
     # Decoded entries in one `Apply` job, which take memory in the training process. `sparse` raises
     # it for large models.
     apply_bytes_max: int = 8 << 20
     # Total size of batches that arrived before their predecessor. `sparse` raises it for large
-    # models. Not tuned.
+    # models.
     early_bytes_max: int = 1 << 18
     # Rate limit per author. A small model produces a few hundred entries per second.
     entries_per_s_max: float = 1000.0
-    # The burst after a long absence: weeks at one entry per second. Not tuned.
+    # The burst after a long absence: weeks at one entry per second.
     entries_burst_max: float = 1 << 20
 
     # Ledger broadcast
@@ -155,8 +155,7 @@ class Limits:
     vector_s: float = 30.0
     # Frames of batches per response: 190 KB. A driver queues 256 frames.
     answer_frames_max: int = 16
-    # Timeout for the next frame of a response. It doubles after a timeout, at most twice. Not
-    # tuned.
+    # Timeout for the next frame of a response. It doubles after a timeout, at most twice.
     ask_patience_s: float = 1.0
     # Frames of new entries pushed to a peer: well under `frames_per_s_max`. The peer requests
     # the rest.
@@ -165,15 +164,14 @@ class Limits:
     # Growth of a congestion window per round trip, once the link has had a queue. `sparse` raises
     # it for large models.
     window_step_bytes: int = 1 << 9
-    # New batches queued for the link to a peer. The peer requests the rest. Not tuned.
+    # New batches queued for the link to a peer. The peer requests the rest.
     waiting_batches_max: int = 1024
     # A node that lacks more entries than this, a few rounds' worth, catches up before it trains.
-    # Not tuned.
     lag_entries_max: int = 4096
-    lag_s_max: float = 60.0  # Longest time that catching up may delay training. Not tuned.
-    # Longest time that a backlog may delay an update. After it, only slow links do. Not tuned.
+    lag_s_max: float = 60.0  # Longest time that catching up may delay training.
+    # Longest time that a backlog may delay an update. After it, only slow links do.
     silence_s_max: float = 60.0
-    # Wait for a peer's ledger after a start: twice the time to replace a link. Not tuned.
+    # Wait for a peer's ledger after a start: twice the time to replace a link.
     startup_grace_s: float = 10.0
     # The same after the last link has broken: an outage of a minute, and time to reconnect.
     outage_s_max: float = 75.0
@@ -188,17 +186,17 @@ class Limits:
 
     # Ledger checkpoints
     # A node that lacks more entries than this when it meets a peer fetches a checkpoint instead.
-    # `sparse` counts updates instead, and allows fewer. Not tuned.
+    # `sparse` counts updates instead, and allows fewer.
     catch_up_entries_max: int = 1 << 16
     # How long two histories must conflict before a node gives up its own, and how long it waits for
-    # an offer. Meanwhile other peers may deliver what is missing. Not tuned.
+    # an offer. Meanwhile other peers may deliver what is missing.
     checkpoint_wait_s: float = 4.0
     # Rate limit on checkpoints that are written because a peer asks: 0.1 GB per hour. `sparse`
-    # raises it and the burst for large models. Not tuned.
+    # raises it and the burst for large models.
     checkpoint_bytes_per_s_max: float = 30e3
     checkpoints_burst_max: int = 2
     # How long a peer's checkpoints are refused after a bad one; this doubles each time. Also the
-    # delay before a failed write is repeated. Not tuned.
+    # delay before a failed write is repeated.
     checkpoint_retry_s: float = 60.0
 
     def __post_init__(self) -> None:

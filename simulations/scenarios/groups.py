@@ -147,8 +147,8 @@ class Scalars:
     epsilon: float = fraction(0.0, "Replaces its `epsilon`, the size of perturbations.")
     scale: float = number(0.0, "Replaces its `scale`.", high=1e9)
     horizon: int = number(0, "Replaces its `horizon`.", high=2**48)
-    batch_entries: int = as_in_daemon("batch_entries", "Gradients per signed batch.")
-    batch_wait_s: float = as_in_daemon("batch_wait_s", "The longest wait for a full batch.")
+    batch_entries: int = number(256, "Gradients per signed batch.", low=1, high=1024)
+    batch_wait_s: float = number(5.0, "The longest wait for a full batch.", high=3600)
 
 
 @dataclass(frozen=True, kw_only=True)

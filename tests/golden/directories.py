@@ -38,10 +38,7 @@ SETTINGS: dict[str, Any] = {
 
 def make_node(directory: Path, mode: str, network: MemoryNetwork, **more: Any) -> Node:
     """Create a node with the settings that produced the golden directories."""
-    own = {
-        "ledger": {"local_steps": 5, "batch_entries": 16, "batch_wait_s": 0.3},
-        "models": {"local_steps": 5},
-    }.get(mode, {})
+    own = {"local_steps": 5} if mode == "models" else {}
     config = Config(**SETTINGS, **own, mode=mode, data_dir=directory, name=directory.name, **more)
     return Node(
         config,

@@ -17,7 +17,7 @@ from tests.support.waiting import until
 
 SETTINGS: dict[str, Any] = {"checkpoint_every_s": 0.5, "shard_count": 4}
 MODE_SETTINGS: dict[str, dict[str, Any]] = {
-    "scalars": {"local_steps": 10, "batch_entries": 64, "batch_wait_s": 0.3},
+    "scalars": {"local_steps": 10},
     "models": {"local_steps": 10},
 }
 DIGESTS = ("state_digest", "ledger_digest")

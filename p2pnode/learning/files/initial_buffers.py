@@ -33,7 +33,7 @@ from p2pnode.protocols.encoding.tensors import (
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 
 # The total size of the buffers that are sent, smallest first. Larger ones are nearly always masks
-# and tables that every member computes alike, and are only compared. Not tuned.
+# and tables that every member computes alike, and are only compared.
 BUFFER_BYTES_MAX = 16 << 20
 # Computed tables differ in their last bits between CPUs, relative to their largest value.
 ROUNDING_TOLERANCE = 1e-4

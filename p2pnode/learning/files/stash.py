@@ -25,7 +25,7 @@ from p2pnode.protocols.encoding.streamed import (
 from p2pnode.protocols.encoding.tensors import Model, State, raw_bytes
 from p2pnode.storage import durable
 
-IN_MEMORY_BYTES_MAX = 32 << 20  # A tenth of what importing torch takes. Not tuned.
+IN_MEMORY_BYTES_MAX = 32 << 20  # A tenth of what importing torch takes.
 
 log = logging.getLogger(__name__)
 

@@ -33,11 +33,11 @@ from p2pnode.learning.running_statistics import GradientClipper, is_frozen
 from p2pnode.protocols.encoding.tensors import State, is_sharded, parameters_of, state_of
 
 KNOWN_OPTIMIZERS = (SGD, RMSprop, Adam, AdamW, NAdam, RAdam)
-KNOWN_SHARE_MIN = 0.9  # Of the parameters, for `knows_optimizers`. Not tuned.
+KNOWN_SHARE_MIN = 0.9  # Of the parameters, for `knows_optimizers`.
 # A scheduler's base rate counts as the peak once the rate has reached this fraction of it. Some
 # schedules have a base of 1, and never come near it.
 BASE_RATE_FRACTION_MIN = 0.005
-# A step of L-BFGS with fewer iterations finds too little curvature by itself. Not tuned.
+# A step of L-BFGS with fewer iterations finds too little curvature by itself.
 RESTART_ITERATIONS_MIN = 5
 # A correction moves no parameter by more than this multiple of its drift. With 4, the weights of an
 # autoencoder's dead units oscillated; with 2, sites with two classes each lost three points.

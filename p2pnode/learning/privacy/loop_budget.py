@@ -45,7 +45,7 @@ from p2pnode.storage.runs import RunState, data_directory_of, read_runs
 EXACT_MAX = 16
 NOISE_GRID = 1.03
 FORECAST_STEPS_MAX = 10**9
-RECORDED_SHARE_MIN = 0.8  # Steps are recorded only when they are published. Not tuned.
+RECORDED_SHARE_MIN = 0.8  # Steps are recorded only when they are published.
 UNCOUNTED = "this loop's epsilon can't be counted"
 NO_OPACUS = with_hints(
     "private is set, but Opacus doesn't train all of this model",

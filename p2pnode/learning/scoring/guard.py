@@ -38,7 +38,7 @@ ACCEPTED_REGRESSION = 0.2  # If training does not repair it.
 SEVERE_REGRESSION = 0.5
 # So three points are tolerated however weak the model is. Honest updates move it by that much.
 ACCURACY_GAIN_MIN = 0.75
-# In rounds of local training. Not tuned.
+# In rounds of local training.
 CHECK_ROUNDS = 4  # A check costs about as much as a few steps.
 REPAIR_ROUNDS = 40  # Without progress. Then a small regression is accepted.
 MEMORY_ROUNDS = 200  # The best score counts for this long, so that small losses don't add up.

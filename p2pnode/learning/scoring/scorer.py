@@ -24,7 +24,7 @@ DECISIVE_SAMPLES_MIN = 2.5  # A model that gets only one or two more samples wro
 # on other classes reach about 10.
 ABSURD_LOSS_FACTOR = 100.0
 # The same for the mean absolute output, relative to that of the initial or the shared model,
-# whichever is larger, and at least 1. Training makes logits about 10 to 100 in size. Not tuned.
+# whichever is larger, and at least 1. Training makes logits about 10 to 100 in size.
 ABSURD_OUTPUT_FACTOR = 1000.0
 STANDARD_ERRORS = 2.0  # A difference counts only beyond this many.
 PROGRESS_MIN = 0.1  # As a fraction of the untrained loss. Less progress counts as this much.

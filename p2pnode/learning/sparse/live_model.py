@@ -28,7 +28,7 @@ from p2pnode.protocols.sparse.model import UNIT, SparseModel, check_parameters
 from p2pnode.protocols.wire.identity import LogId
 
 # `replace_sum` keeps part of the old model as local progress. It is clipped to what this many
-# entries can change in a parameter, so that a forged sum cannot leave huge values. Not tuned.
+# entries can change in a parameter, so that a forged sum cannot leave huge values.
 KEPT_ENTRIES_MAX = 32
 
 

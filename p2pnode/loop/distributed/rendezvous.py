@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 PUBLISH_INTERVAL_S = 0.5
 EVIDENCE_AFTER_S = 3.0  # Several publishing intervals, so that positions are current.
-NOTICE_AFTER_S = 15.0  # Not tuned.
+NOTICE_AFTER_S = 15.0
 POLL_INTERVAL_S_MIN = 0.0001
 POLL_INTERVAL_S_MAX = 0.05
 CHUNK_BYTES = 4 << 20  # A TCPStore refuses values above 8 MiB.

@@ -33,7 +33,7 @@ from p2pnode.protocols.encoding.tensors import State
 from p2pnode.storage.directory import FROZEN_FILE
 from p2pnode.storage.durable import write_atomically
 
-SMALL_NUMEL_MAX = 1 << 14  # Not tuned.
+SMALL_NUMEL_MAX = 1 << 14
 
 
 class UnsharedTensors:

@@ -12,7 +12,7 @@ from p2pnode.ipc.messages import Evaluation
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.records.statistics import Statistics
 
-# Each row of the node's history holds all metrics. Not tuned.
+# Each row of the node's history holds all metrics.
 METRICS_MAX = 64
 NAME_LENGTH_MAX = 100
 PERCENT = 100

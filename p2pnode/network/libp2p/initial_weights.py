@@ -61,7 +61,7 @@ log = logging.getLogger(__name__)
 PIECE_BYTES = 16 * 1024
 PIECE_S_MAX = 60.0  # About 2 kbit/s.
 BLOCK_BYTES = 1 << 20  # Read or written at a time, because each call passes to another thread.
-HASHED_BYTES_PER_S = 50e6  # Assumes a slow disk. Not tuned.
+HASHED_BYTES_PER_S = 50e6  # Assumes a slow disk.
 
 
 _ZEROS = bytes(INSTANCE_BYTES)

@@ -14,7 +14,7 @@ from p2pnode.protocols.api.jobs import Apply, Drift, StepsTaken, Terms
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import remember
 
-# Members whose training ends within this fraction of the steps are finishing together. Not tuned.
+# Members whose training ends within this fraction of the steps are finishing together.
 GRACE_FRACTION = 0.15
 GRACE_STEPS_MIN = 100
 GRACE_STEPS_MAX = 2000

@@ -21,14 +21,14 @@ from p2pnode.node.plateau import PLATEAU_STEPS_MIN, PlateauDetector
 from p2pnode.protocols.waking import GAP_S_MAX
 
 REST_FACTOR = 20  # With the evaluations, a converged node stays below a tenth of a core.
-FAR_WORSE_FACTOR = 2  # Training with peers may raise the loss by less than that. Not tuned.
-GROWTH_FACTOR = 1.25  # Of the number of samples. Not tuned.
+FAR_WORSE_FACTOR = 2  # Training with peers may raise the loss by less than that.
+GROWTH_FACTOR = 1.25  # Of the number of samples.
 STANDARD_ERRORS = 2.0  # A change of the test loss is clear beyond this many.
 # A node that starts with a trained model has never seen a high loss. The loss of a sample that the
 # model gets wrong is then assumed to be the lower of these: a value, and a multiple of the mean.
 USUAL_WRONG_LOSS = 1.0
 WRONG_LOSS_FACTOR = 20
-# A decrease of the test loss counts if it is at least this fraction of the highest. Not tuned.
+# A decrease of the test loss counts if it is at least this fraction of the highest.
 MIN_DELTA_FRACTION = 0.005
 MIN_DELTA_MAX = 0.02  # A squared error may start many thousand times as high as it ends.
 

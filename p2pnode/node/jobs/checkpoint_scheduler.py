@@ -66,11 +66,10 @@ class CheckpointScheduler:
 
     @property
     def is_due(self) -> bool:
-        """True if enough time or enough steps have passed since the last checkpoint."""
+        """True if a checkpoint was requested, or enough time has passed since the last."""
         now = time.monotonic()
-        is_due_by_steps = 0 < self._config.checkpoint_every_steps <= self.unsaved_steps
         is_allowed = self.is_enabled and now >= self._not_before
-        return is_allowed and (is_due_by_steps or self._is_requested or now >= self._due_at)
+        return is_allowed and (self._is_requested or now >= self._due_at)
 
     def idle_timeout_s(self) -> float | None:
         """Return how long an idle node may wait before it saves its last steps, if it has any."""

@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 # At 0.1, evaluation was the largest cost of a large model.
 EVALUATION_TIME_SHARE_MAX = 0.03
-IDLE_S = 2.0  # After this long without a job, an evaluation delays nothing. Not tuned.
+IDLE_S = 2.0  # After this long without a job, an evaluation delays nothing.
 
 
 class Evaluator:

@@ -22,7 +22,7 @@ from p2pnode.status.node import TrainerState
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 0.5
-# A daemon may have no second burst, so it is more patient than a device. Not tuned.
+# A daemon may have no second burst, so it is more patient than a device.
 PATIENCE_STEPS_MIN = 1000
 PATIENCE_GRADIENTS_MIN = 10_000  # A step along a random direction gains far less.
 PATIENCE_FRACTION_MIN = 0.5  # Of the steps before a burst, because an old model improves slowly.

@@ -12,11 +12,11 @@ import math
 
 from p2pnode.protocols.gossip.settings import GossipSettings
 
-LARGE_BYTES = 8 << 20  # Exchanging a model of this size takes seconds. Not tuned.
+LARGE_BYTES = 8 << 20  # Exchanging a model of this size takes seconds.
 EXCHANGE_SHARE_MAX = 0.1  # Fraction of a round for publishing and merging.
 MERGE_TO_PUBLISH_RATIO = 2  # Assumed until a merge has been timed.
 FACTOR_MAX = 4.0  # Largest multiple of the steps that the core requests.
-FACTOR_GROWTH = 1.5  # Per harmless merge. Not tuned.
+FACTOR_GROWTH = 1.5  # Per harmless merge.
 # A merge is harmless if it raises the local loss by at most this fraction of the highest loss so
 # far. A value of 0.01 cost 0.4 points of accuracy.
 LOSS_INCREASE_MAX = 0.002

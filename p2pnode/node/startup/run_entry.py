@@ -99,8 +99,8 @@ from p2pnode.storage.runs import (
 
 log = logging.getLogger(__name__)
 
-DAEMON_WAIT_S = 60.0  # Without progress. A daemon then trains alone. Not tuned.
-# For the next member to come at step 0, if a quorum could resume without it. Not tuned.
+DAEMON_WAIT_S = 60.0  # Without progress. A daemon then trains alone.
+# For the next member to come at step 0, if a quorum could resume without it.
 RETURN_S_MAX = 30.0
 FETCH_RETRY_S = 1.0
 ROLLBACK_POLL_S = 1.0
@@ -283,15 +283,22 @@ class RunEntry:
             ConfigError: The start is refused. With the code `RUN_FINISHED` and its directory as the
                 subject: the run is finished, and this member can't pass on its final model.
         """
-        access = self._access
-        can_ask &= isinstance(access, Access) and not access.is_alone
-        knows_members = self._is_loop or self._previous or access.join or self._disk.store.peers()
-        if can_ask and knows_members and needs_reports(self._stored, self._stated):
+        if can_ask and self._has_members_to_ask and needs_reports(self._stored, self._stated):
             return False
         decision = self._decide(None)
         assert isinstance(decision, Resume | Begin), "without reports, there is nobody to wait for"
         await self._lead(decision)
         return True
+
+    @property
+    def _has_members_to_ask(self) -> bool:
+        access = self._access
+        if not isinstance(access, Access) or access.is_alone:
+            return False  # An open swarm has no runs, and a lone creator has invited nobody.
+        if self._is_loop or self._previous:
+            return True
+        # A new daemon that has no address would only delay its start.
+        return bool(access.join or self._disk.store.peers())
 
     async def ask_members(self, transport: Transport) -> None:
         """Choose a run together with the members that are online. The driver must have a core.

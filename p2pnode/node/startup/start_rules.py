@@ -453,10 +453,10 @@ class _Start:
         stored = self._stored
         stated = self._stated
         if stated.is_script and stored.is_guest and not (stored.runs or reported.visitors):
-            return Wait.ADMISSION
+            return Wait.ADMISSION  # A run of its own would split the swarm that has invited it.
         if not stated.may_begin and (self.previous is None or not stored.has_weights):
-            return Wait.CREATOR
-        lacks_run = stated.has_checkpoint and self.previous is None
+            return Wait.CREATOR  # Only another member can give it initial weights.
+        lacks_run = stated.has_checkpoint and self.previous is None  # It will be refused.
         if stated.min_members > 1 and not (lead.followers or lead.resumes or lacks_run):
             return Wait.PARTNER
         return None if reported.has_heard_all else Wait.REPORTS

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from p2pnode.config.config import CUSTOM_LOOP, Config, modes_using
 from p2pnode.config.learning import LearningSettings
-from p2pnode.config.privacy import few_samples_warning
+from p2pnode.config.privacy import SAMPLES_MIN, few_samples_warning
 from p2pnode.config.swarm_mode import AUTO
 from p2pnode.config.units import format_size
 from p2pnode.cpus import default_threads
@@ -93,7 +93,7 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
             subject="mode",
         )
     # For a training loop, `join` prints this warning.
-    if not is_loop and ready.buffer is None and ready.samples < config.samples_min:
+    if not is_loop and ready.buffer is None and ready.samples < SAMPLES_MIN:
         log.warning("%s", few_samples_warning(ready.samples, is_private=ready.is_private))
     if (size := ready.size_max) > config.bounds.model_bytes_max:
         advice = "train fewer parameters, for example with LoRA"

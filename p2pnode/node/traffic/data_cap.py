@@ -36,7 +36,7 @@ from p2pnode.protocols.api.events import BulkAllowed
 from p2pnode.status.node import DataCapState, DataCapStatus
 
 BULK_SHARE = 0.95  # The rest of the cap lasts for a few hours of pings and offers.
-# This share of the cap is used at any rate, so that a short run is not slowed down. Not tuned.
+# This share of the cap is used at any rate, so that a short run is not slowed down.
 UNPACED_SHARE = 0.5
 DAY_S = 86_400
 NOTE = "traffic of the day"  # The key of the count in the store.

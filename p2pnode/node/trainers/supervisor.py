@@ -50,8 +50,8 @@ from p2pnode.storage.durable import temporary_path
 
 log = logging.getLogger(__name__)
 
-CRASHES_MAX = 5  # In a row, during one request. Not tuned.
-# That many crashes within this time are reported, even if they are not consecutive. Not tuned.
+CRASHES_MAX = 5  # In a row, during one request.
+# That many crashes within this time are reported, even if they are not consecutive.
 CRASHES_S = 600.0
 
 

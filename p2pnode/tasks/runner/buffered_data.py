@@ -16,7 +16,7 @@ from p2pnode.tasks.buffer import SampleBuffer
 from p2pnode.tasks.evaluation import autocast
 from p2pnode.tasks.training.local_data import UnrestrictedData
 
-# Validation samples are drawn again once this fraction of the samples is new. Not tuned.
+# Validation samples are drawn again once this fraction of the samples is new.
 REDRAW_FRACTION = 1 / 16
 DEFAULT_IGNORE_INDEX = -100  # As in torch's losses.
 _BINARY_LOSSES = (functional.binary_cross_entropy, functional.binary_cross_entropy_with_logits)

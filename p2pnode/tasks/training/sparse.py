@@ -16,7 +16,7 @@ from p2pnode.protocols.sparse.sync_interval import PLANNED_ROUNDS, ROUND_STEPS
 from p2pnode.tasks.training.host import TaskHost
 
 # Peers' updates are applied between the parts of a round. A whole round of delay costs a third of
-# the speed-up. A part is long enough to be worth a request. Not tuned.
+# the speed-up. A part is long enough to be worth a request.
 ROUND_PARTS = 5
 PART_STEPS_MIN = 2
 PART_S_MIN = 0.02

@@ -31,7 +31,7 @@ from p2pnode.protocols.wire.identity import PeerId
 
 PATIENCE_S_MIN = 2.0  # Less would not tell a failure from the delay of a record.
 SILENCE_S = 25.0  # Two heartbeats are overdue by then.
-# At the end, for a member that does not train to receive the last updates. Not tuned.
+# At the end, for a member that does not train to receive the last updates.
 EVALUATOR_PATIENCE_S = 10.0
 
 
@@ -216,6 +216,8 @@ class Attendance:
             is_apart = member.is_silent and member.record.author not in linked
             member.was_apart |= is_apart or was_released or not member.is_heard
             self._follow_lag(member, own, now, position=position)
+            # Not any member may release one that this node still hears. And a release is
+            # outdated once its member has taken further steps.
             valid = [
                 release
                 for release, is_trusted in releases.get(tag_of(member.record.author), ())

@@ -95,7 +95,7 @@ LIFETIME_S = 1e10  # Records never expire, but only with a lifetime do they stat
 RECEIPT_TOKEN = (1 << 32) - 1  # Of the ping that follows a frozen record.
 STEPS_GROWTH = 1.5  # In an open-ended run, so that a member that dies gets most of its credit.
 LATECOMER_WAIT_S = 30.0  # After the restart of a finished run, for members that missed its end.
-RECONNECT_WAIT_S = 10.0  # At the end, if a link has broken before any peer knew of that. Not tuned.
+RECONNECT_WAIT_S = 10.0  # At the end, if a link has broken before any peer knew of that.
 
 PROGRESS = RecordType(
     kind=RecordKind.PROGRESS,
@@ -518,7 +518,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         model = self._model
         is_waiting = self._has_end and not self._own.is_stepping
         shared = (model.ledger, model.statistics) if is_waiting else None
-        return shared, model.has_finished, model.is_held
+        return shared, model.has_finished, model.has_spent_budget
 
     # Decisions
 
@@ -601,7 +601,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             return own
         if self._pacing.has_missed_end:
             return replace(own, end_reason=EndReason.MISSED, steps=own.published_steps)
-        if self._model.is_held:
+        if self._model.has_spent_budget:
             return replace(own, end_reason=EndReason.BUDGET_SPENT, call=())
         is_cut_short = self._model.has_finished and not self._settings.has_ledger
         if own.is_daemon and (own.steps >= own.plan or is_cut_short):
@@ -666,10 +666,17 @@ class ProgressMode(RecordStore[ProgressRecord]):
             case Condition.SOMEBODY_BACK:
                 return not self._holds(Condition.NOBODY_LEFT, now=now)
             case Condition.CONFIRMED:
-                is_cut_off = not self._receipts and now < self._reconnects_until
-                is_delivered = not (self._lacking_receipts or is_cut_off)
-                is_delivered |= now >= self._receipts_until
-                return is_delivered and not (self._pacing.awaited or self._awaits_latecomer(now))
+                return self._is_end_confirmed(now)
+
+    def _is_end_confirmed(self, now: float) -> bool:
+        """Return True if no other member needs this one any longer to end the run."""
+        if self._pacing.awaited or self._awaits_latecomer(now):
+            return False
+        if now >= self._receipts_until:
+            return True  # A peer that never acknowledges must not keep this member from leaving.
+        if not self._receipts and now < self._reconnects_until:
+            return False  # It is cut off. If it left now, nobody would learn that it has agreed.
+        return not self._lacking_receipts
 
     def _awaits_latecomer(self, now: float) -> bool:
         """A member that is started again after an open-ended run passes its end on."""

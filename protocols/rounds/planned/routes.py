@@ -17,7 +17,7 @@ from p2pnode.protocols.rounds.planned.progress import ProgressRecord
 from p2pnode.protocols.wire.identity import PeerId
 
 # A copy moves only if its author is busy this many times as long as the forwarder will be. Less
-# could be an error of measurement. Not tuned.
+# could be an error of measurement.
 GAIN_MIN = 1.5
 BUSY_MS_MIN = 250  # Per update. An author that needs less would gain less than another hop costs.
 

@@ -219,16 +219,16 @@ def test_resolves_data_directory(tmp_path: Path) -> None:
             ["auto, models, sparse, scalars, modest"],
         ),
         (
-            "scalars.batch_entries = 0",
+            "modest.trainers = 0",
             ErrorCode.INVALID_VALUE,
-            "scalars.batch_entries",
-            ["1 to 1,024"],
+            "modest.trainers",
+            ["2 to 64"],
         ),
         (
-            "scalars.batch_wait_s = -1.0",
+            "evaluate_every_s = -1.0",
             ErrorCode.INVALID_VALUE,
-            "scalars.batch_wait_s",
-            ["0 to 3,600"],
+            "evaluate_every_s",
+            ["0.1 to 86,400"],
         ),
         (
             'sparse.on_data_change = "stop"',
@@ -293,7 +293,6 @@ def test_new_swarm_gets_mode_that_uses_all_settings() -> None:
     assert Config().swarm_mode() == "sparse"
     assert Config(merge="Mean").swarm_mode() == "models"
     assert Config(merge="Mean", trainers=4).swarm_mode() == "modest"
-    assert Config(batch_wait_s=1.0).swarm_mode() == "scalars"
     with raises(ErrorCode.CONFLICTING_SETTINGS) as caught:
         Config(trainers=4, fan_out=3)
     assert "modest.trainers, models.fan_out" in str(caught.value)

@@ -24,7 +24,6 @@ from tests.support.errors import raises
         ("encoding", "plain"),
         ("local_steps", 5),
         ("modest.trainers", 4),
-        ("scalars.batch_entries", 8),
         ("shard_index", 1),
         ("shard_count", 2),
         ("shard_seed", 1),

@@ -69,7 +69,7 @@ def process_of(node: NodeProcess) -> psutil.Process:
         ("private", {"epsilon": 8, "delta": 1e-7}, p2pnode.Private(8, delta=1e-7)),
         ("private", p2pnode.Private(1 / 3), p2pnode.Private(1 / 3)),
         ("cycle_s", np.float32(0.5), 0.5),
-        ("checkpoint_every_steps", np.int64(7), 7),
+        ("cycle_s", np.int64(7), 7.0),
     ],
 )
 def test_config_values_cross_the_channel_intact(

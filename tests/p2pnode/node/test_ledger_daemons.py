@@ -36,8 +36,6 @@ SCALARS: dict[str, Any] = {
     "mode": "scalars",
     "local_steps": 5,
     "cycle_s": 0.02,
-    "batch_entries": 16,
-    "batch_wait_s": 0.2,
     "task": TASK,
     "evaluate_every_s": 5,
 }

@@ -98,11 +98,10 @@ async def test_nodes_learn_an_adapter_by_dense_entries_and_end_with_the_same_bit
 
 async def test_unpublished_progress_survives_clean_stop(make: Callable[..., Node]) -> None:
     """No peer holds a copy of a lone node's entries."""
-    quiet = {"batch_entries": 1024, "batch_wait_s": 60.0}
-    async with make("a", **quiet) as a:
+    async with make("a") as a:
         await until(lambda: a.status().ledger.unpublished > 20)
         made = a.status().ledger.own_steps
-    async with make("a", **quiet) as a:
+    async with make("a") as a:
         assert a.status().ledger_entries >= made
 
 

@@ -344,9 +344,7 @@ async def test_any_member_can_describe_the_swarm(
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize(
-    "settings", [{"mode": "sparse"}, {"mode": "scalars"}, {"batch_wait_s": 1.0}]
-)
+@pytest.mark.parametrize("settings", [{"mode": "sparse"}, {"mode": "scalars"}])
 async def test_ledger_modes_need_an_invitation(settings: dict[str, Any], tmp_path: Path) -> None:
     with raises(ErrorCode.UNSUITABLE_MODE, "open"):
         await Node(Config(data_dir=tmp_path, open=True, **settings)).start()

@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 MODES: dict[str, dict[str, Any]] = {
     "models": {"local_steps": 3},
     "sparse": {},
-    "scalars": {"local_steps": 3, "batch_wait_s": 0.2},
+    "scalars": {"local_steps": 3},
 }
 SETTINGS = {
     "task": TASK.replace(":make_task", ":make_task_with_large_tensor"),

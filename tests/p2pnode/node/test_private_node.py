@@ -176,12 +176,11 @@ def test_the_budget_survives_a_kill_and_is_restored_with_a_backup(tmp_path: Path
 
 
 @pytest.mark.realtime
-@pytest.mark.parametrize(("least", "warns"), [({}, True), ({"samples_min": 31}, False)])
 async def test_warns_about_few_samples(
-    least: dict[str, int], warns: bool, make: Callable[..., Node], caplog: pytest.LogCaptureFixture
+    make: Callable[..., Node], caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with make("farm", few_digits, **least):
-        assert ("only 31 samples" in caplog.text) == warns
+    async with make("farm", few_digits):
+        assert "only 31 samples" in caplog.text
 
 
 def test_file_variable_and_flags_give_the_same_budget(tmp_path: Path) -> None:

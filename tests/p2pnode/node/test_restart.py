@@ -44,10 +44,10 @@ def room(node: Node, size: int) -> None:
 
 
 @pytest.mark.realtime
-async def test_writes_checkpoints_by_steps_and_reports_cost(
+async def test_writes_checkpoints_and_reports_cost(
     make: Callable[..., Node], tmp_path: Path
 ) -> None:
-    settings = {"checkpoint_every_s": 86_400, "checkpoint_every_steps": 40}
+    settings = {"checkpoint_every_s": 0.1}
     seen = {}
     async with make("a", **settings) as node:
         assert node.status().checkpoint.number is None
@@ -60,7 +60,7 @@ async def test_writes_checkpoints_by_steps_and_reports_cost(
         await until(third)
         assert node.status().storage_failures == {}
     steps = [count for number, count in sorted((n, s) for n, s in seen.items() if n)]
-    assert all(later - earlier >= 40 for earlier, later in pairwise(steps))
+    assert all(later > earlier for earlier, later in pairwise(steps))
     final = node.status().checkpoint
     directory = run_directory(tmp_path / "a") / "checkpoints"
     files = sorted(name for name in os.listdir(directory) if name.endswith(".safetensors"))

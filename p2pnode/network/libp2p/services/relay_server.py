@@ -76,9 +76,9 @@ class RelayLimits:
     circuit_idle_s_max: float = 120.0  # p2pnode peers ping each other every few seconds.
     # Both directions combined: 16 models of 256 MiB. go-libp2p's 128 KiB is less than one model.
     circuit_bytes_max: int = 4 * 1024**3
-    # Both directions combined: 32 Mbit/s per circuit. Not tuned.
+    # Both directions combined: 32 Mbit/s per circuit.
     circuit_bytes_per_s: float = 4e6
-    # All circuits combined, but at most half of the node's rate limit. Not tuned.
+    # All circuits combined, but at most half of the node's rate limit.
     bytes_per_s: float = 16e6
     circuit_burst_s: float = 0.5  # Idle time that a circuit may catch up on.
     message_s_max: float = 10.0  # For a request, and for the target to accept a circuit.
