@@ -7,9 +7,10 @@ just leaves a window without a summary.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache, partial, update_wrapper
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -65,7 +66,7 @@ class LabelMeter:
         """Install the hook, if measuring has begun."""
         if self._head is not None and self._window is not None and self._handle is None:
             _meters[id(self._head)] = self
-            self._handle = self._head.register_forward_hook(_hook)
+            self._handle = self._head.register_forward_hook(_PortableHook())
 
     def pause(self) -> None:
         """Remove the hook, so that a copy or a pickle of the model doesn't refer to it."""
@@ -142,6 +143,23 @@ _meters = WeakValueDictionary[int, LabelMeter]()
 def _hook(head: nn.Module, args: tuple[Tensor], outputs: Tensor) -> None:
     if not torch.jit.is_scripting():  # type: ignore[attr-defined]
         _record(head, args, outputs)
+
+
+class _PortableHook:
+    """Stands for the function `_hook`, which TorchScript can compile, but is not saved with it."""
+
+    def __init__(self) -> None:
+        update_wrapper(self, _hook)
+
+    def __call__(self, head: nn.Module, args: tuple[Tensor], outputs: Tensor) -> None:
+        _hook(head, args, outputs)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(_hook, name)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """A copy or a file of the model gets a built-in that returns None, and needs no p2pnode."""
+        return partial, (sys.audit, "unused hook")
 
 
 def _record(head: nn.Module, args: tuple[Tensor, ...], outputs: Tensor) -> None:

@@ -16,7 +16,7 @@ from p2pnode.protocols.api.gradients import GradientStatus
 from p2pnode.protocols.api.jobs import Drift, NoisySteps, Strides
 from p2pnode.protocols.api.setup import RefusedMember
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus, Participation
-from p2pnode.protocols.records.label_mode import LabelStatus
+from p2pnode.protocols.records.label_status import LabelStatus
 from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.scores import NO_SCORES, Scores

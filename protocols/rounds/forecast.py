@@ -6,24 +6,10 @@ for each of its partners. The members wait for that once they are a round ahead.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from p2pnode.protocols.api.jobs import StepsTaken
 from p2pnode.protocols.api.model_state import Pace
+from p2pnode.protocols.rounds.status import Forecast
 from p2pnode.protocols.sparse.sync_interval import PLANNED_ROUNDS_MIN, UPDATES_MIN
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Forecast:
-    """For the whole plan. A time is 0 until it has been measured.
-
-    Attributes:
-        steps_s: The time that this member's steps take.
-        sending_s: The time that its uplink needs for the fewest updates that the plan allows.
-    """
-
-    steps_s: float = 0.0
-    sending_s: float = 0.0
 
 
 def updates_left(pace: Pace, first_step: int) -> float:

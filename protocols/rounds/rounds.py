@@ -44,10 +44,10 @@ from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.replication.events import BatchAdded, CutOff, PeerJoined, ReplicationEvent
 from p2pnode.protocols.replication.replicator import Replicator
 from p2pnode.protocols.rounds.delivery import Delivery
-from p2pnode.protocols.rounds.forecast import Forecast, Forecaster, updates_left
+from p2pnode.protocols.rounds.forecast import Forecaster, updates_left
 from p2pnode.protocols.rounds.participants import Participants
 from p2pnode.protocols.rounds.schedule import RoundSchedule
-from p2pnode.protocols.rounds.status import HoldReason
+from p2pnode.protocols.rounds.status import Forecast, HoldReason
 from p2pnode.protocols.rounds.throttle import Throttle
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.stride import PERSISTENT_DROPS

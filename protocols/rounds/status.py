@@ -6,7 +6,19 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from p2pnode.protocols.aggregation.status import AggregationStatus
-from p2pnode.protocols.rounds.forecast import Forecast
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Forecast:
+    """For the whole plan. A time is 0 until it has been measured.
+
+    Attributes:
+        steps_s: The time that this member's steps take.
+        sending_s: The time that its uplink needs for the fewest updates that the plan allows.
+    """
+
+    steps_s: float = 0.0
+    sending_s: float = 0.0
 
 
 class HoldReason(StrEnum):

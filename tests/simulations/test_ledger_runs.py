@@ -69,7 +69,7 @@ def agreed(result: Result) -> None:
 
 @pytest.mark.long
 def test_scalars_swarm_learns_and_ends_bit_identical() -> None:
-    result = run(small(nodes=4, seconds=20.0, evaluate_s=20.0))
+    result = run(small(nodes=4, seconds=24.0, evaluate_s=24.0))  # The first 4 s warm up.
     agreed(result)
     first = result.series[0]
     last = result.series[-1]

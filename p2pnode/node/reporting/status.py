@@ -29,7 +29,7 @@ from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.core.status import CoreStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.gossip.rounds import Phase
-from p2pnode.protocols.records.label_mode import LabelStatus
+from p2pnode.protocols.records.label_status import LabelStatus
 from p2pnode.protocols.records.presence import MemberReport
 from p2pnode.protocols.records.setup_mode import SetupStatus
 from p2pnode.protocols.rounds.planned.status import ProgressStatus
