@@ -222,8 +222,10 @@ class Pacing:
         if not self._has_ledger:
             if own.is_stepping or own.ledger:
                 return []  # The learning mode decides how long it waits for their model.
-            members = self._attendance.members.values()
-            return [each for each in members if each.record.is_frozen and not each.is_offline]
+            frozen = [each for each in self._attendance.members.values() if each.record.is_frozen]
+            # A peer may relay the record of one that has left just before it sends its own. This
+            # member must not announce a last model of its own in between.
+            return [each for each in frozen if not each.is_offline] or frozen
         if self._creators_ledger:
             return [] if own.is_frozen else self._holders_of(self._creators_ledger)
         voters = self._voters

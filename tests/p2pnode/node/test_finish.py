@@ -66,8 +66,12 @@ def test_the_creator_ends_an_open_ended_run_for_all_even_if_one_is_paused(daemon
 
 @pytest.mark.parametrize("mode", ["sparse", "scalars", "models", "modest"])
 def test_a_member_that_was_offline_gets_the_end_from_any_other(daemon: Start, mode: str) -> None:
-    ann = daemon("ann", mode=mode)
-    guest = {"mode": mode, "join": [ann.wait_ready()], "shard_index": 1}
+    # A `modest` member refuses a last model that fails on its data, as an early one may if each
+    # member has only one class.
+    shards = 1 if mode == "modest" else 2
+    ann = daemon("ann", mode=mode, shard_count=shards)
+    guest = {"mode": mode, "join": [ann.wait_ready()]}
+    guest |= {"shard_count": shards, "shard_index": shards - 1}
     bob, cat = daemon("bob", **guest), daemon("cat", **guest)
     for each in (bob, cat):
         each.wait_ready()
