@@ -91,8 +91,9 @@ def test_a_member_that_was_offline_gets_the_end_from_any_other(daemon: Start, mo
     steps = bob.status()["steps"]
     bob.until(lambda status: status["steps"] > steps + 50)  # It has not heard of the end.
     cat = daemon("cat", **guest | {"join": [bob.address]})
-    # Whole models travel as int8.
-    one_exported_model(bob, ann, atol={"models": 0.03, "modest": 1e-6}.get(mode, 0.0))
+    # Whole models travel as int8. In `models` mode, the members that have ended only nearly agree.
+    source = cat if mode == "models" else ann
+    one_exported_model(bob, source, atol={"models": 0.03, "modest": 1e-6}.get(mode, 0.0))
     assert "cat missed" not in bob.log.read_text()
     for each in (bob, cat):
         assert each.process.wait(COME_S) == 0, each.log.read_text()
