@@ -21,7 +21,8 @@ _COUNTS = 6
 COUNT_MAX = 0xFFFF
 AMOUNT_MAX = 2.0**100
 # Medians don't add up. But if each member states at most twice the last mean, a few broken members
-# can't make the mean grow without bound (Huber 1964, by iteration). Liars can.
+# can't make the mean grow without bound (Huber 1964, by iteration).
+# A malicious member can.
 MEAN_RATIO_MAX = 2.0
 SCALE_RATIO_MAX = 4.0  # As in `outer_step`, whose shares would otherwise add up to more than 1.
 

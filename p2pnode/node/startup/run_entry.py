@@ -294,7 +294,7 @@ class RunEntry:
     def _has_members_to_ask(self) -> bool:
         access = self._access
         if not isinstance(access, Access) or access.is_alone:
-            return False  # An open swarm has no runs, and a lone creator has invited nobody.
+            return False  # An open swarm has no roster, and a lone creator has no members.
         if self._is_loop or self._previous:
             return True
         # A new daemon that has no address would only delay its start.
