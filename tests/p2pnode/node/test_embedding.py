@@ -74,7 +74,8 @@ def list_task(shard: Shard) -> Task:
 def batch_norm_task(shard: Shard) -> Task:
     samples = SampleBuffer(torch.zeros(4), 0, capacity=200)
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(4), torch.nn.Linear(4, 2))
-    return Task(model, samples.train, samples.test, torch.nn.CrossEntropyLoss(), torch.optim.Adam)
+    optimizer = partial(torch.optim.Adam, lr=0.05)  # The default needs 5,000 steps for a plateau.
+    return Task(model, samples.train, samples.test, torch.nn.CrossEntropyLoss(), optimizer)
 
 
 async def until_state(node: Node, state: TrainerState) -> None:
