@@ -16,7 +16,7 @@ from dataclasses import replace
 from p2pnode.protocols.api.effects import Effect, TrainModel
 from p2pnode.protocols.api.events import Event, ModelTrained, Pause
 from p2pnode.protocols.api.links import Link
-from p2pnode.protocols.api.model_state import NO_LEDGER
+from p2pnode.protocols.api.model_state import OWN_MODELS
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
@@ -39,7 +39,7 @@ class PausableMode(LearningMode):
         self._wake_rule = WakeRule(context)
         self._waiting: list[TrainModel] = []
         self._answered_at = context.now
-        context.model.ledger = NO_LEDGER  # Any model is ready for the end.
+        context.model.end_digest = OWN_MODELS  # Any model is ready for the end.
 
     @property
     def _steps_left(self) -> float:

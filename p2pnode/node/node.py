@@ -1,10 +1,12 @@
 """Run a node inside an asyncio program.
 
 `Node` handles startup and shutdown, and is the program's interface to the node. `assembly.py`
-creates the components, `driver.py` drives the core, and `shutdown.py` stops them. A node prints
-nothing, installs no signal handlers and has no global state. After startup, a failure appears in
-the status and never stops it. Only a node whose setup is refused stops by itself, before its first
-update.
+creates the components, `driver.py` drives the core, and `shutdown.py` stops them. `StepGate`
+decides whether the node trains, and `RunFollower` saves what becomes of its run.
+
+A node prints nothing, installs no signal handlers and has no global state. After startup, a failure
+appears in the status and never stops it. It stops by itself only at the end of its run, or before
+its first update if its setup is refused.
 """
 
 from __future__ import annotations
@@ -13,7 +15,6 @@ import asyncio
 import logging
 import math
 import os
-import sqlite3
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, suppress
@@ -30,7 +31,6 @@ from p2pnode.errors import (
     NotRunning,
     P2PNodeError,
     called_in_fork,
-    with_hints,
 )
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import Predict, ReadWeights, TrainerSettings, UseStatistics
@@ -52,9 +52,11 @@ from p2pnode.node.reporting.reports import (
 )
 from p2pnode.node.reporting.status import collect_status, roster_rows
 from p2pnode.node.requests import handle_request
+from p2pnode.node.run_follower import RunFollower, until_applied
 from p2pnode.node.startup.assembly import NodeBuilder
 from p2pnode.node.startup.run_entry import RunEntry, RunRequest
 from p2pnode.node.startup.transport_setup import TransportFactory
+from p2pnode.node.step_gate import StepGate
 from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.node.trainers.supervisor import is_trainer
 from p2pnode.node.weights import (
@@ -64,32 +66,16 @@ from p2pnode.node.weights import (
     decode_weights,
     encode_inputs,
 )
-from p2pnode.notices import printable
 from p2pnode.protocols.api.effects import Effect, PaceChanged, SetupChecked, StatisticsPooled
-from p2pnode.protocols.api.events import (
-    Activity,
-    ActivityChanged,
-    BandwidthAllowed,
-    Pause,
-    PauseReason,
-    SetupMeasured,
-)
+from p2pnode.protocols.api.events import BandwidthAllowed, SetupMeasured
 from p2pnode.protocols.api.jobs import PooledStatistics, Request
-from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace
 from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.alerts import Alert, AlertLog
-from p2pnode.status.node import NodeReport, NodeState, NodeStatus, TrainerState
-from p2pnode.status.progress import (
-    contributions,
-    describe_distance,
-    describe_minority,
-    describe_run,
-    members_of,
-)
+from p2pnode.status.node import NodeReport, NodeState, NodeStatus
 from p2pnode.storage import checkpoints
 from p2pnode.storage.directory import NEW_RUN_HINT
 from p2pnode.storage.exports import check_suffix
@@ -105,8 +91,6 @@ log = logging.getLogger(__name__)
 
 SAVE_CONTACTS_S = 30.0  # Interval for saving the known peers.
 ALERT_CHECK_INTERVAL_S = 2.0
-APPLY_POLL_S = 0.01
-APPLY_STALL_S_MAX = 30.0  # One job takes seconds if the model is large.
 REPAIR_SETUP_HINT = "correct it, and start again"
 
 
@@ -142,7 +126,10 @@ class Node:
 
     _request = RunRequest()
     _entry: RunEntry  # Once the node has started.
-    _first_model: FirstModel  # Once it has started with a model.
+    # These three exist once it has started with a model.
+    _first_model: FirstModel
+    _gate: StepGate
+    _run: RunFollower
     _has_model = True  # Without a model, a node only takes part in membership and statistics.
 
     def __init__(
@@ -166,9 +153,6 @@ class Node:
         self._driver = CoreDriver(self._on_effect)
         self._refusal: ConfigError | None = None
         self._failure: P2PNodeError | None = None
-        self._pace = OPEN_ENDED
-        self._awaits_weights = False  # True until a training loop has the run's weights.
-        self._has_final_model = False
         self._evaluations: EvaluationExchange | None = None
         self._on_stop_request = on_stop_request
         self._early_stop: asyncio.Task[None] | None = None
@@ -257,6 +241,8 @@ class Node:
     def _start_learning(self, parts: Components) -> None:
         driver = self._driver
         self._version = parts.jobs.progress.version
+        self._gate = StepGate(parts.config, parts.jobs.progress, parts.bursts, driver.post_event)
+        self._run = RunFollower(parts.config, self._entry, parts.jobs, driver)
         self._first_model = FirstModel(
             lambda: self._running.core.status(time.monotonic()),
             is_expected=self._entry.may_be_stale,
@@ -277,11 +263,11 @@ class Node:
             self._save_contacts_forever(parts),
             self._log_alerts_forever(),
             parts.metrics.run(lambda: measurements(parts, self.report(), driver.errors)),
-            parts.history.run(lambda: history_figures(parts, self.report()), self._is_idle),
+            parts.history.run(lambda: history_figures(parts, self.report()), self._gate.is_idle),
         ):
             driver.spawn(work)
         if parts.bursts is not None or parts.config.evaluate_only:
-            self._allow_steps()  # Before the core's first tick.
+            self._gate.update()  # Before the core's first tick.
         if parts.bursts is not None:
             self._follow_bursts()
             driver.spawn(parts.bursts.run(self._follow_bursts))
@@ -310,7 +296,7 @@ class Node:
         return (
             self.state is NodeState.RUNNING
             and self._parts is not None
-            and shutdown.has_model_to_save(self._parts)
+            and shutdown.has_model_to_save(self._parts.jobs, self._parts.trainer)
         )
 
     async def stop(self) -> None:
@@ -386,8 +372,9 @@ class Node:
         deadline = time.monotonic() + parts.jobs.save_s_max
         if self._refusal is None:  # Before `Leave`, after which the core has no jobs.
             await self._save_final_checkpoint(parts, settled)
-            if settled and self._task != CUSTOM_LOOP:
-                await shutdown.log_lack_of_progress(parts, max(0.0, deadline - time.monotonic()))
+            if settled and self._task != CUSTOM_LOOP and parts.ledger_writer is not None:
+                spare_s = max(0.0, deadline - time.monotonic())
+                await shutdown.log_lack_of_progress(parts.trainer, spare_s)
         elif not self._entry.is_resumed:  # The next start must not continue from its steps.
             with suppress(TimeoutError):
                 async with asyncio.timeout(parts.jobs.save_s_max):
@@ -398,7 +385,7 @@ class Node:
 
     async def _save_final_checkpoint(self, parts: Components, settled: bool) -> None:
         """A subclass may save more."""
-        await shutdown.save_final_checkpoint(parts, settled=settled)
+        await shutdown.save_final_checkpoint(parts.jobs, parts.trainer, settled=settled)
 
     # Background work
 
@@ -442,25 +429,6 @@ class Node:
             self._driver.snapshot().known, self._driver.links, self.addresses, is_final=is_final
         )
 
-    async def _apply_arrived(self) -> bool:
-        """Wait until the sum holds the entries that have arrived. Return False after a stall."""
-        ledger = self._driver.snapshot().of(LedgerStatus) or LedgerStatus()
-        arrived = ledger.entries
-        furthest = -1
-        deadline = math.inf
-        while outstanding := ledger.pending + ledger.applying:
-            if (applied := ledger.entries - outstanding) >= arrived:
-                break
-            if applied > furthest:
-                furthest = applied
-                deadline = time.monotonic() + APPLY_STALL_S_MAX
-            elif time.monotonic() > deadline:
-                log.warning("the shared model lacks %d entries that have arrived", outstanding)
-                return False
-            await asyncio.sleep(APPLY_POLL_S)
-            ledger = self._running.core.status(time.monotonic()).of(LedgerStatus) or LedgerStatus()
-        return True
-
     def _on_evaluated(self) -> None:
         parts = self._running
         report = self.report()
@@ -482,9 +450,9 @@ class Node:
     def _on_effect(self, effect: Effect) -> None:
         match effect:
             case PaceChanged(pace):
-                if pace.phase is Phase.OVER and self._pace.phase is not Phase.OVER:
-                    self._driver.spawn(self._end_run(self._running))
-                self._follow_pace(pace)
+                if pace.phase is Phase.OVER and self._run.pace.phase is not Phase.OVER:
+                    self._driver.spawn(self._end_run())
+                self._run.follow(pace)
             case StatisticsPooled(statistics):
                 self._driver.spawn(self._use_statistics(self._running, statistics))
             case SetupChecked(difference) if difference:
@@ -503,50 +471,19 @@ class Node:
             parts.jobs.progress.metrics.record_change()
             parts.jobs.progress.version.advance()
 
-    def _follow_pace(self, pace: Pace) -> None:
-        """Save the run's members when they change, so that they are expected after a crash."""
-        has_changed = pace.partners != self._pace.partners
-        if has_changed and pace.plan and not pace.has_stopped and self._parts is not None:
-            self._parts.jobs.checkpoints.request()
-        has_ended = pace.has_ended_for_all and not self._pace.has_ended_for_all
-        if has_changed or has_ended or pace.kind is not self._pace.kind:
-            self._driver.spawn(self._entry.record_pace(pace))
-        self._pace = pace
-
-    async def _end_run(self, parts: Components) -> None:
+    async def _end_run(self) -> None:
         """Save the final model, and stop unless this node has a further use for it."""
         try:
-            await self._save_final_model(parts)
-        except (P2PNodeError, OSError, sqlite3.Error) as error:
-            self._failure = P2PNodeError(
-                f"the run has ended, but its final model could not be saved: {error}",
-                "start again once that is fixed",
-                "get the model from another member",
-                code=ErrorCode.NO_FINAL_MODEL,
-            )
-        self._has_final_model = self._failure is None
-        is_device = self._on_stop_request is None and not self.config.steps  # It may predict.
-        if self._failure or not (self.config.evaluate_only or self.config.serve or is_device):
+            await self._run.save_final_model(self.checkpoint)
+        except P2PNodeError as error:
+            self._failure = error
             self._stop_early()
-
-    async def _save_final_model(self, parts: Components) -> None:
-        if not await self._apply_arrived():
-            raise TrainerError("the training process has stalled", code=ErrorCode.TRAINER_FAILED)
-        digest = (await parts.jobs.evaluator.evaluate()).model
-        members = contributions(members_of(self._driver.snapshot()))
-        log.info("%s", printable(describe_run(parts.run.id.hex(), parts.run.name, digest, members)))
-        if self._entry.has_final_model:
-            line = "that run had finished before this start"
-            log.info("%s", with_hints(line, f"to train again, {NEW_RUN_HINT}"))
-        elif not self.config.evaluate_only:
-            if warning := describe_minority(members):
-                log.warning("%s", printable(warning))
-            elif self.config.mode_spec.exchanges_models:
-                distance = self.gossip.distance
-                level = logging.WARNING if distance == math.inf else logging.INFO
-                log.log(level, "%s", describe_distance(distance))
-            await self.checkpoint()
-            await self._entry.finish(parts.jobs.ledger_jobs.steps, members)
+            return
+        if self.config.evaluate_only or self.config.serve:
+            return  # Members that were offline can still get the end and the model here.
+        if self._on_stop_request is None and not self.config.steps:
+            return  # The program that embeds this node may go on predicting.
+        self._stop_early()
 
     def _stop_early(self) -> None:
         if self._on_stop_request is not None:
@@ -572,6 +509,9 @@ class Node:
         if parts is None:
             raise self._not_running()
         return parts
+
+    def _check_running(self) -> None:
+        _ = self._running
 
     @property
     def _joined(self) -> MemberComponents:
@@ -664,9 +604,8 @@ class Node:
         Raises:
             NotRunning: The node is not running.
         """
-        parts = self._running
-        parts.jobs.progress.is_paused = paused
-        self._allow_steps()
+        self._check_running()
+        self._gate.pause(paused)
         return paused
 
     def proceed(self) -> list[str]:
@@ -724,37 +663,15 @@ class Node:
                 hours, or the run is planned.
             NotRunning: The node is not running.
         """
-        decisions.end_run(self._running, self._driver, self._pace, force=force)
-        return self._has_final_model or (
-            self._task == CUSTOM_LOOP and self._pace.phase is Phase.OVER
-        )
+        decisions.end_run(self._running, self._driver, self._run.pace, force=force)
+        if self._task == CUSTOM_LOOP:  # The loop saves its own model.
+            return self._run.pace.phase is Phase.OVER
+        return self._run.has_final_model
 
     def _follow_bursts(self) -> None:
-        """An idle member stands by, so it wakes nobody, and nobody reports it as absent."""
         if (intake := self._running.intake) is not None:
             self._report_setup(intake.setup)
-        activity = Activity.SATISFIED if self._is_idle() else Activity.TRAINING
-        self._driver.post_event(ActivityChanged(activity))
-        self._allow_steps()
-
-    def _is_idle(self) -> bool:
-        bursts = self._running.bursts
-        is_satisfied = bursts is not None and bursts.state is not TrainerState.WORKING
-        return self.config.evaluate_only or is_satisfied
-
-    def _allow_steps(self) -> None:
-        """Stop or resume local steps, according to a pause and the reasons to wait or idle."""
-        parts = self._running
-        is_paused = parts.jobs.progress.is_paused
-        has_no_samples = parts.intake is not None and parts.intake.state is TrainerState.NO_SAMPLES
-        is_waiting = parts.config.evaluate_only or has_no_samples or self._awaits_weights
-        # A waiting node must follow a ledger in any case, but a pause ends the merging of models.
-        if is_waiting and not (is_paused and parts.config.mode_spec.exchanges_models):
-            reason = PauseReason.WAITING
-        else:
-            reason = PauseReason.USER if is_paused else PauseReason.IDLE
-        takes_no_steps = is_paused or is_waiting or self._is_idle()
-        self._driver.post_event(Pause(takes_no_steps, reason, is_serving=parts.intake is not None))
+        self._gate.follow_bursts()
 
     def add_sample(self, inputs: ArrayLike | Tensor, target: ArrayLike | Tensor) -> None:
         """Add a sample to the task's `SampleBuffer`. Any thread may call this.
@@ -890,8 +807,8 @@ class Node:
         parts = self._running
         check_suffix(Path(path))
         if not (trouble := parts.trainer.trouble):
-            await self._apply_arrived()
-            await parts.jobs.save(Path(path))
+            await until_applied(self._driver)
+            await self._running.jobs.save(Path(path))
             return
         try:
             await asyncio.to_thread(checkpoints.export, parts.run.directory, Path(path))

@@ -9,9 +9,10 @@ from contextlib import suppress
 from p2pnode.errors import P2PNodeError
 from p2pnode.ipc.errors import log_level_for
 from p2pnode.ipc.messages import DescribeLackOfProgress
-from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
+from p2pnode.node.jobs.job_queue import JobQueue
 from p2pnode.node.persistence.ledger_writer import LedgerWriter
+from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.protocols.api.events import Leave
 from p2pnode.status.alerts import Alert, AlertCode
 from p2pnode.status.node import StoragePart
@@ -31,20 +32,20 @@ async def close_links(driver: CoreDriver) -> None:
             await driver.until_unconnected()
 
 
-async def save_final_checkpoint(parts: Components, *, settled: bool) -> None:
+async def save_final_checkpoint(jobs: JobQueue, trainer: TrainerClient, *, settled: bool) -> None:
     """Log any failure. `settled` is False if the trainer has not ended its last job."""
     if not settled:
         log.warning(
             "the training process can't save its model now: %d steps since the last "
             "checkpoint are lost",
-            parts.jobs.checkpoints.unsaved_steps,
+            jobs.checkpoints.unsaved_steps,
         )
         return
-    if not has_model_to_save(parts):
+    if not has_model_to_save(jobs, trainer):
         return
     try:
-        async with asyncio.timeout(parts.jobs.save_s_max):
-            await parts.jobs.save()
+        async with asyncio.timeout(jobs.save_s_max):
+            await jobs.save()
     except Exception as error:
         log.log(
             log_level_for(error),
@@ -62,13 +63,13 @@ async def settle_ledger(writer: LedgerWriter, spare_s: float) -> None:
         log.warning("the ledger could not be saved in time; its latest updates may be lost here")
 
 
-async def log_lack_of_progress(parts: Components, spare_s: float) -> None:
+async def log_lack_of_progress(trainer: TrainerClient, spare_s: float) -> None:
     """Log a note if the shared model is no better than the initial weights."""
-    if parts.ledger_writer is None or parts.trainer.trouble:
+    if trainer.trouble:
         return
     with suppress(P2PNodeError, TimeoutError):  # The model is saved, and the stop has a deadline.
         async with asyncio.timeout(spare_s):
-            note = await parts.trainer.ask(DescribeLackOfProgress())
+            note = await trainer.ask(DescribeLackOfProgress())
         if note:
             log.info("%s", note)
 
@@ -79,7 +80,7 @@ def is_lost_write(alert: Alert) -> bool:
     return alert.code is AlertCode.STORAGE_FAILING and alert.subject in parts
 
 
-def has_model_to_save(parts: Components) -> bool:
+def has_model_to_save(jobs: JobQueue, trainer: TrainerClient) -> bool:
     """Return False if the trainer is down and has taken no step since the last checkpoint."""
-    has_news = not parts.trainer.trouble or parts.jobs.checkpoints.unsaved_steps > 0
-    return has_news and parts.jobs.checkpoints.is_enabled
+    has_news = not trainer.trouble or jobs.checkpoints.unsaved_steps > 0
+    return has_news and jobs.checkpoints.is_enabled

@@ -82,7 +82,7 @@ class Pace:
 
 
 OPEN_ENDED = Pace()
-NO_LEDGER = b"none"  # The `ModelState.ledger` of members that end with models of their own.
+OWN_MODELS = b"none"  # The `end_digest` of members that end with models of their own.
 
 
 class Logs(Protocol):
@@ -104,7 +104,11 @@ class SetupCheck(Enum):
 
 @dataclass(slots=True)
 class ModelState:
-    """The local model, as far as the core knows it.
+    """The local model, as far as the core knows it. Modes learn of each other only through this.
+
+    All modes may read every field, but each field has one owner that writes it, as listed below.
+    `tests/project/house_rules.py` enforces that. A mode that must act on another's change compares
+    the field in its `deadline`, because the core may have called it before the owner.
 
     Attributes:
         digest: Name of the blob that holds the model.
@@ -113,56 +117,56 @@ class ModelState:
         steps: Optimizer steps that this node took itself.
         sequence: The newest number under which this node published a model. A new core begins
             with a number derived from its start time, so nothing has to be saved across restarts.
-        raises: How often `sequence` was raised in this start because a peer knew a higher one.
         privacy: What the trainer last reported of its privacy budget, or None if it has none.
-        ledger: The ledger's digest, in a mode that has one, unless it is about to be replaced.
-            A mode without one sets this once its model is ready for the end: to what all must agree
-            on, or to `NO_LEDGER`.
-        entries: The number of entries in that ledger.
-        logs: That ledger in `sparse` mode, whose model has `parameters` parameters.
-        statistics: See `protocols.records.running_statistics`, which keeps this up to date.
-        has_published: True if that ledger had entries of this node when it started.
+        end_digest: What the members must agree on to end the run now, or empty if the model is
+            not ready for that. It is the digest of a ledger or of a last model, or `OWN_MODELS`.
         has_finished: True once this node has published its last update. Without a ledger, the
             mode sets this to end a plan before this node has taken all steps itself.
-        pace: See `protocols.rounds`, which keeps this up to date.
+        entries: The number of entries in the ledger.
+        logs: That ledger in `sparse` mode, whose model has `parameters` parameters.
+        has_published: True if that ledger had entries of this node when it started.
         copy_s: The time in which this node can send one copy of an update, or 0 if unknown.
         routes: The forwarder of its updates for each peer that has one; see `planned.routes`.
-        setup_check: See `protocols.records.setup_mode`, which keeps this up to date.
-        label_check: See `protocols.records.label_mode`, which keeps this up to date.
         satisfied: The peers that have stated that they need no training; see `protocols.waking`.
     """
 
+    # `LearnedModel`, or a user's mode. Beside a ledger, these keep their first values.
     digest: Digest
     size: int
     age: int = 0
     steps: int = 0
     sequence: int = 0
-    raises: int = 0
+    # `Core`
     privacy: PrivacySpent | None = None
-    ledger: bytes = b""
+    # The mode that trains, of which a node has one
+    end_digest: bytes = b""
+    has_finished: bool = False
+    # `LedgerMode`
     entries: int = 0
     logs: Logs | None = field(default=None, repr=False, compare=False)
     parameters: int = 0
-    statistics: PooledStatistics = field(default_factory=PooledStatistics)
     has_published: bool = False
-    has_finished: bool = False
-    pace: Pace = OPEN_ENDED
     copy_s: float = 0.0
+    # `ProgressMode`. The simulator may do without it, and send `PaceSet`.
+    pace: Pace = OPEN_ENDED
     routes: Mapping[PeerId, PeerId] = field(default_factory=dict)
+    satisfied: frozenset[PeerId] = frozenset()
+    # `RunningStatisticsMode`, `SetupMode` and `LabelMode`
+    statistics: PooledStatistics = field(default_factory=PooledStatistics)
     setup_check: SetupCheck = SetupCheck.PASSED
     label_check: LabelCheck = LabelCheck.OFF
-    satisfied: frozenset[PeerId] = frozenset()
 
     @property
     def shared_digest(self) -> bytes:
-        """Like `ledger`, but it also covers the running statistics."""
+        """Like `end_digest`, but it also covers the running statistics."""
+        digest = self.end_digest
         values = self.statistics.values
-        return sha256(self.ledger + values).digest() if self.ledger and values else self.ledger
+        return sha256(digest + values).digest() if digest and values else digest
 
     @property
     def may_end(self) -> bool:
         """True if a mode without a ledger has its model ready for the end of the run."""
-        return bool(self.ledger)
+        return bool(self.end_digest)
 
     @property
     def has_spent_budget(self) -> bool:

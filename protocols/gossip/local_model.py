@@ -11,9 +11,12 @@ from collections.abc import Sequence
 
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import Merged, ModelTrained
+from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError, Violation
+from p2pnode.protocols.gossip.offers import check_author
 from p2pnode.protocols.learning_mode import ModeContext
+from p2pnode.protocols.wire.fields import UINT_MAX
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.merkle import Digest
@@ -22,6 +25,9 @@ from p2pnode.protocols.wire.signatures import sign_offer
 
 PENALTY_BAD_MODEL = 60.0  # The model is signed, but does not match the schema or is not finite.
 HARM_THRESHOLD = 3  # An author is reported at this count.
+START_ROOM = 1 << 20  # Numbers to skip above a returned offer: more than that run can have used.
+# Per start. A wrong clock needs one or two raises; two copies of a node would raise forever.
+RAISES_MAX = 3
 
 
 class HarmCounts(dict[PeerId, int]):
@@ -68,6 +74,7 @@ class LearnedModel:
         self._context = context
         self._model = context.model
         self._samples = context.samples  # Grows if the data set does.
+        self._raises = 0  # Of the sequence number, since this start.
         self.merges = 0
         self.merges_refused = 0
         self.distance = math.nan
@@ -109,6 +116,28 @@ class LearnedModel:
             size=model.size,
         )
         return sign_offer(identity, self._context.scope, offer, pull=False)
+
+    def set_age(self, age: int) -> None:
+        """State the age of a merged or adopted model, for which each mode has its own rule."""
+        self._model.age = age
+
+    def raise_sequence(self, link: Link, signed: SignedOffer, turn: Turn) -> None:
+        """Continue this node's sequence numbers above one of its own offers that a peer returned.
+
+        Raises:
+            RemoteError: The offer is forged.
+        """
+        sequence = signed.offer.sequence
+        if sequence <= self._model.sequence:
+            return
+        check_author(signed, self._context)
+        if self._raises == RAISES_MAX:
+            text = "another running node has this node's identity"
+            turn.report(ReportKind.COPIED, link.peer, text)
+            return
+        self._raises += 1
+        self._model.sequence = min(sequence + START_ROOM, UINT_MAX - START_ROOM)
+        turn.report(ReportKind.OUTDATED, link.peer, "it knows newer models of this node")
 
     def _replace(self, digest: Digest, size: int, turn: Turn) -> None:
         self._context.refs.keep(digest)

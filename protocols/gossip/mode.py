@@ -22,7 +22,7 @@ from p2pnode.protocols.gossip.model_fetcher import ModelFetcher
 from p2pnode.protocols.gossip.offers import KnownOffer, bad_offer, check_author, check_claims
 from p2pnode.protocols.gossip.rounds import Phase, Rounds
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.gossip.versions import PENALTY_EQUIVOCATED, MergedVersions, raise_sequence
+from p2pnode.protocols.gossip.versions import PENALTY_EQUIVOCATED, MergedVersions
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Gone, Have, Message, SignedOffer
@@ -85,7 +85,7 @@ class GossipMode(LearningMode):
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         match message:
             case SignedOffer(offer) if offer.author == self._context.identity.peer:
-                raise_sequence(self._context, link, message, turn)
+                self._rounds.local.raise_sequence(link, message, turn)
             case SignedOffer():
                 self._on_offer(link, message, turn)
             case Gone(digest):

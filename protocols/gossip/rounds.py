@@ -31,7 +31,7 @@ from enum import Enum
 from p2pnode.protocols.api.effects import Merge, MergeInput, TrainModel
 from p2pnode.protocols.api.events import Merged, ModelTrained
 from p2pnode.protocols.api.links import Link
-from p2pnode.protocols.api.model_state import NO_LEDGER
+from p2pnode.protocols.api.model_state import OWN_MODELS
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.gossip.local_model import LearnedModel
 from p2pnode.protocols.gossip.model_fetcher import ModelFetcher
@@ -166,7 +166,7 @@ class Rounds:
             quiet_s += self._limits.offer_age_s_max
         is_done = not self.merges_left or turn.now >= self._merged_at + quiet_s
         is_ready = self._is_ending and is_done and self.phase is Phase.RESTING
-        self._model.ledger = NO_LEDGER if is_ready else b""
+        self._model.end_digest = OWN_MODELS if is_ready else b""
 
     def _ask_final_sources(self, turn: Turn) -> None:
         """Their first offers may have been merged before this node knew of the end."""
@@ -220,15 +220,14 @@ class Rounds:
         self._merging = ()
         used = self.local.take_merge(event, inputs, turn)
         if event.kept:
-            is_following = self._is_following(used)
-            self._model.age = self.ages.merged_age(
+            ages = [offer.age for offer in used]
+            age = self.ages.merged_age(
                 self._model.age,
-                [offer.age for offer in used],
+                ages,
                 recent_steps=self._steps_since_merge,
                 total_steps=self._model.steps,
             )
-            if is_following:
-                self._model.age = min(offer.age for offer in used)
+            self.local.set_age(min(ages) if self._is_following(used) else age)
             self._steps_since_merge = 0
         self._merged_at = turn.now
         if self._is_replaced and not event.kept:

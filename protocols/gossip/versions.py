@@ -11,8 +11,8 @@ swarm. A node that sees both signatures penalizes the author and merges neither 
 
 A node's sequence numbers begin with its start time, so its offers look old if its clock went back.
 A peer then returns the newest offer it knows (`MergedVersions.notify_if_outdated`), and the node
-continues above that number (`raise_sequence`). The node's own signature is the proof: no other
-node can move its numbers, and replaying an old offer has no effect.
+continues above that number (`LearnedModel.raise_sequence`). The node's own signature is the proof:
+no other node can move its numbers, and replaying an old offer has no effect.
 """
 
 from __future__ import annotations
@@ -20,12 +20,8 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable
 
-from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.gossip.offers import check_author
-from p2pnode.protocols.learning_mode import ModeContext
-from p2pnode.protocols.wire.fields import UINT_MAX
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.merkle import DIGEST_BYTES, Digest
@@ -33,10 +29,6 @@ from p2pnode.protocols.wire.messages import Offer, SignedOffer
 
 # No honest node signs twice under one number, because each start has its own range of numbers.
 PENALTY_EQUIVOCATED = 200.0
-
-START_ROOM = 1 << 20  # Numbers to skip above a returned offer: more than that run can have used.
-# Per start. A wrong clock needs one or two raises; two copies of a node would raise forever.
-RAISES_MAX = 3
 
 # A packed row is a sequence number followed by the digest that was signed under it.
 _SEQUENCE = struct.Struct(">Q")
@@ -127,22 +119,3 @@ class MergedVersions:
         else:
             del self._rows[author]
         self.num_rows -= 1
-
-
-def raise_sequence(context: ModeContext, link: Link, signed: SignedOffer, turn: Turn) -> None:
-    """Continue this node's sequence numbers above one of its own offers that a peer returned.
-
-    Raises:
-        RemoteError: The offer is forged.
-    """
-    model = context.model
-    sequence = signed.offer.sequence
-    if sequence <= model.sequence:
-        return
-    check_author(signed, context)
-    if model.raises == RAISES_MAX:
-        turn.report(ReportKind.COPIED, link.peer, "another running node has this node's identity")
-        return
-    model.raises += 1
-    model.sequence = min(sequence + START_ROOM, UINT_MAX - START_ROOM)
-    turn.report(ReportKind.OUTDATED, link.peer, "it knows newer models of this node")

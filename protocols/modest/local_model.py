@@ -136,7 +136,7 @@ class RoundModel(LearnedModel):
         self.is_trained = False
         self.published = None
         self.adopting = None
-        self._model.age = max(self._model.age, round_.age)
+        self.set_age(max(self._model.age, round_.age))
 
     def train(self, steps: int, steps_max: float, turn: Turn) -> None:
         """Start a training job; see `TrainModel`."""
@@ -199,7 +199,7 @@ class RoundModel(LearnedModel):
             return ()
         if not event.kept:
             return ()
-        self._model.age = max(self._model.age, *(offer.age for offer in used))
+        self.set_age(max(self._model.age, *(offer.age for offer in used)))
         self.published = None
         return tuple(Contribution(offer.author, offer.digest) for offer in used)
 

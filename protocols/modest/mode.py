@@ -39,7 +39,6 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.core.status import Participation
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.gossip.rounds import Phase
-from p2pnode.protocols.gossip.versions import raise_sequence
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.modest.aggregator import Aggregator
 from p2pnode.protocols.modest.follower import Follower
@@ -330,9 +329,9 @@ class ModestMode(LearningMode):
         if model.pace.is_frozen:
             return
         if state is None or now < self._ready_at:
-            model.ledger = b""
+            model.end_digest = b""
             return
-        model.ledger = state.round.base
+        model.end_digest = state.round.base
         model.has_finished |= 0 < model.pace.plan <= state.round.age
         if self._local.last_base != state.round.base:
             self._local.distance = math.inf
@@ -344,9 +343,9 @@ class ModestMode(LearningMode):
         state = self._state
         if state is None or model.pace.is_frozen:
             return math.inf
-        if not model.ledger:
+        if not model.end_digest:
             return max(self._context.now, self._ready_at)
-        is_outdated = model.ledger != state.round.base or self._ready_at == math.inf
+        is_outdated = model.end_digest != state.round.base or self._ready_at == math.inf
         return self._context.now if is_outdated else math.inf
 
     # Timers
@@ -434,7 +433,7 @@ class ModestMode(LearningMode):
             case OfferRequest(digest) if state is not None:
                 self._routes.on_offer_request(state, link, digest, turn)
             case SignedOffer(offer) if offer.author == self._me:
-                raise_sequence(self._context, link, message, turn)
+                self._local.raise_sequence(link, message, turn)
             case SignedOffer() | ForwardedOffer():
                 if state is not None:
                     self._routes.on_offer(state, link, message, turn)
@@ -489,7 +488,7 @@ class ModestMode(LearningMode):
             merges_refused=local.merges_refused,
             harmful=local.harm.harmful,
             paused=self._paused,
-            merges_left=int(not self._context.model.ledger),
+            merges_left=int(not self._context.model.end_digest),
             distance=local.distance,
             participation=participation,
         )

@@ -226,11 +226,12 @@ class LedgerMode(LearningMode):
             is_leaving=rounds.has_finished,
         )
         self._pass_on_events(turn.now)
-        model.ledger = b"" if replicator.adoption.may_replace_ledger else self.ledger.digest
+        model.end_digest = b"" if replicator.adoption.may_replace_ledger else self.ledger.digest
         model.entries = self.ledger.entries
         model.has_finished = rounds.has_finished
 
         rounds.follow_links(turn)
+        model.copy_s = rounds.copy_s
         if not rounds.throttle.has_caught_up:
             goal = self._catch_up_goal.entries(turn.now)
             rounds.throttle.has_caught_up = self.jobs.has_applied(goal)

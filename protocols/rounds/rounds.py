@@ -82,6 +82,7 @@ class Rounds:
         has_finished: True once the last update is published.
         expects_entries: True while the trainer has terms for the next position of the log.
         owns_log: False while the trainer may have terms under which it writes to the log.
+        copy_s: See `ModelState`.
     """
 
     def __init__(
@@ -111,6 +112,7 @@ class Rounds:
         self.has_finished = False
         self.expects_entries = False
         self.owns_log = True
+        self.copy_s = 0.0
 
         self._replicator = replicator
         self._ledger = replicator.ledger
@@ -370,7 +372,7 @@ class Rounds:
         """See `LedgerStatus`."""
         if self.is_finishing:
             return Forecast()
-        return self._forecaster.forecast(self.pace, self._model.copy_s)
+        return self._forecaster.forecast(self.pace, self.copy_s)
 
     # What that depends on
 
@@ -475,7 +477,7 @@ class Rounds:
         self.throttle.update(turn.now, authors=self.authors)
         if self.delivery is not None:
             self.delivery.update(turn)
-            self._model.copy_s = self.delivery.copy_s(self._allowed_bytes_per_s)
+            self.copy_s = self.delivery.copy_s(self._allowed_bytes_per_s)
             self._replicator.anti_entropy.announce(
                 is_behind=self.throttle.is_behind, interval_s=self.delivery.limit_interval_s
             )

@@ -13,10 +13,11 @@ import gc
 import re
 import subprocess
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import cache, cached_property
 from pathlib import Path
 
+from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.modes import MODES
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -67,6 +68,22 @@ PICKLE_MODULES = frozenset(
     {"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "joblib", "marshal", "shelve"}
 )
 EVAL_CALLS = frozenset({"eval", "exec", "compile", "__import__"})
+
+MODEL_STATE_FIELDS = frozenset(field.name for field in fields(ModelState))
+_END = ("end_digest", "has_finished")  # A node has only one of the modes that train.
+_LEDGER = ("entries", "logs", "parameters", "has_published", "copy_s")
+MODEL_STATE_OWNERS = {
+    "protocols/core/core.py": ("privacy", "pace"),  # The pace only without a `ProgressMode`.
+    "protocols/gossip/local_model.py": ("digest", "size", "age", "steps", "sequence"),
+    "protocols/gossip/rounds.py": _END,
+    "protocols/modest/mode.py": _END,
+    "protocols/pausing.py": _END,
+    "protocols/rounds/mode.py": (*_END, *_LEDGER),
+    "protocols/rounds/planned/mode.py": ("pace", "routes", "satisfied"),
+    "protocols/records/running_statistics.py": ("statistics",),
+    "protocols/records/setup_mode.py": ("setup_check",),
+    "protocols/records/label_mode.py": ("label_check",),
+}
 
 # Walking a whole syntax tree is slow, so these patterns select the files that need it.
 _MAY_EXECUTE_DATA = re.compile(rf"\b({'|'.join(EVAL_CALLS)}|load|allow_pickle)\b")
@@ -220,6 +237,21 @@ def mode_references_in_core(source: Source) -> Iterator[str]:
             case ast.Attribute(attr=name) | ast.Name(id=name):
                 if any(word in name.lower() for word in words):
                     yield f"{source.path}:{node.lineno}: refers to {name}; {remedy}"
+
+
+def foreign_writes_to_model_state(source: Source) -> Iterator[str]:
+    """Find a field of `ModelState` that a module sets although it is not the field's owner."""
+    if source.top_level != "protocols":
+        return
+    for node in source.nodes:
+        match node:
+            case ast.Attribute(
+                value=ast.Name(id="model") | ast.Attribute(attr="model" | "_model"),
+                attr=name,
+                ctx=ast.Store(),
+            ) if name in MODEL_STATE_FIELDS:
+                if name not in MODEL_STATE_OWNERS.get(source.path, ()):
+                    yield f"{source.path}:{node.lineno}: sets ModelState.{name}; ask its owner"
 
 
 def side_effects(source: Source) -> Iterator[str]:

@@ -22,6 +22,7 @@ PRODUCT = house_rules.sources(*SOURCE_DIRS)
 TESTS = house_rules.sources("tests")
 PRODUCT_RULES = (
     house_rules.mode_references_in_core,
+    house_rules.foreign_writes_to_model_state,
     house_rules.side_effects,
     house_rules.unsafe_deserialization,
 )
@@ -61,6 +62,7 @@ def test_nothing_imports_a_test_module() -> None:
     [
         (house_rules.mode_references_in_core, "protocols/core/a.py", "from ..gossip import mode"),
         (house_rules.mode_references_in_core, "protocols/core/a.py", "self._ledger"),
+        (house_rules.foreign_writes_to_model_state, "protocols/a.py", "self._model.age += 1"),
         (house_rules.side_effects, "protocols/a.py", "from time import monotonic"),
         (house_rules.side_effects, "protocols/a/b.py", "import os.path"),
         (house_rules.side_effects, "protocols/a.py", "open('x')"),

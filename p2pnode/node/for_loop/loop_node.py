@@ -47,6 +47,7 @@ from p2pnode.node.for_loop.alert_reporter import AlertReporter
 from p2pnode.node.for_loop.catch_up import CatchUp
 from p2pnode.node.node import Node, not_running, setup_mismatch
 from p2pnode.node.persistence.disk_writer import DISK_ERRORS
+from p2pnode.node.run_follower import until_applied
 from p2pnode.node.startup.run_entry import RunRequest
 from p2pnode.node.trainers.attached import AttachedLoop, LoopChannel
 from p2pnode.protocols.api.effects import (
@@ -157,13 +158,14 @@ class LoopNode(Node):
             case AwaitUpdates():
                 await self._await_updates()
             case ApplyArrived():
-                await self._apply_arrived()
+                await until_applied(self._driver)
+                self._check_running()
             case ReadProgress():
                 return self._progress()
             case ReportSteps(steps, published_steps, is_joining):
                 self._driver.post_event(LoopAdvanced(steps, published_steps))
-                if self._awaits_weights and not is_joining:
-                    self._set_awaits_weights(False)
+                if self._gate.awaits_weights and not is_joining:
+                    self._gate.wait_for_weights(False)
             case Publish(terms, result):
                 self._running.jobs.on_published(terms, result)
             case CheckSetup(setup, may_wait):
@@ -217,9 +219,9 @@ class LoopNode(Node):
             case TermsChanged(terms):
                 self._send_terms(terms)
             case PaceChanged(pace):
-                if pace.end_reason is EndReason.CREATOR and not self._pace.has_stopped:
+                if pace.end_reason is EndReason.CREATOR and not self._run.pace.has_stopped:
                     self._send(RUN_WAS_ENDED)
-                self._follow_pace(pace)
+                self._run.follow(pace)
                 self._send(effect)
             case MeanReturned() if self._mean is not None and not self._mean.done():
                 self._mean.set_result(effect)
@@ -287,10 +289,6 @@ class LoopNode(Node):
     def _has_peer_finished(self) -> bool:
         return any(member.activity is Activity.FINISHED for member in self._progress().members)
 
-    def _set_awaits_weights(self, awaits_weights: bool) -> None:
-        self._awaits_weights = awaits_weights
-        self._allow_steps()
-
     async def _call_members(self, event: MeanCalled | DigestStated) -> MeanReturned:
         self._mean = asyncio.get_running_loop().create_future()
         self._driver.post_event(event)
@@ -354,4 +352,4 @@ class LoopNode(Node):
 
     def _start_learning(self, parts: Components) -> None:
         super()._start_learning(parts)
-        self._set_awaits_weights(True)  # Until the model is up to date.
+        self._gate.wait_for_weights(True)  # Until the model is up to date.

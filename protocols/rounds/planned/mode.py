@@ -517,7 +517,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         """The shared model matters only to a member that waits for the end."""
         model = self._model
         is_waiting = self._has_end and not self._own.is_stepping
-        shared = (model.ledger, model.statistics) if is_waiting else None
+        shared = (model.end_digest, model.statistics) if is_waiting else None
         return shared, model.has_finished, model.has_spent_budget
 
     # Decisions
@@ -709,7 +709,9 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     @property
     def _have_all_stopped(self) -> bool:
-        has_final_ledger = self._has_end and not self._is_publishing and bool(self._model.ledger)
+        has_final_ledger = (
+            self._has_end and not self._is_publishing and bool(self._model.end_digest)
+        )
         return has_final_ledger and not self._pacing.is_anyone_stepping
 
     @property

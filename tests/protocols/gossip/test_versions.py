@@ -8,8 +8,9 @@ from random import Random
 import pytest
 
 from p2pnode.protocols.api import effects as fx
+from p2pnode.protocols.gossip.local_model import RAISES_MAX, START_ROOM
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.gossip.versions import RAISES_MAX, START_ROOM, MergedVersions
+from p2pnode.protocols.gossip.versions import MergedVersions
 from p2pnode.protocols.modest.settings import ModestSettings
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest

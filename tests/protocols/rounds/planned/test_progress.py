@@ -13,7 +13,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import Activity
-from p2pnode.protocols.api.model_state import NO_LEDGER, Pace
+from p2pnode.protocols.api.model_state import OWN_MODELS, Pace
 from p2pnode.protocols.api.phases import EndReason, Phase
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.gossip.settings import GossipSettings
@@ -339,7 +339,7 @@ def evaluator(*, is_open: bool = False, **settings: Any) -> Bench:
 
 
 def pace_after_a_planned_end(bench: Bench) -> Pace:
-    end = {"end_reason": EndReason.DONE, "ledger": NO_LEDGER, "is_frozen": True, "has_left": True}
+    end = {"end_reason": EndReason.DONE, "ledger": OWN_MODELS, "is_frozen": True, "has_left": True}
     bench.say(1, message(1, plan=1, steps=1, **end))
     bench.down(1)
     bench.wait(15)
