@@ -43,8 +43,8 @@ import p2pnode
 from p2pnode.errors import P2PNodeError
 from p2pnode.ipc.calls import Publish
 from p2pnode.learning.sparse import vote
-from p2pnode.loop.joining import JOIN_VARIABLE
-from p2pnode.loop.node_process import NodeProcess
+from p2pnode.loop.link.joining import JOIN_VARIABLE
+from p2pnode.loop.link.node_process import NodeProcess
 from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.protocols.api.jobs import Apply
 

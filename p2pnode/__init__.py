@@ -24,7 +24,7 @@ if TYPE_CHECKING:
         P2PNodeError,
     )
     from p2pnode.ipc.errors import TrainerError
-    from p2pnode.loop.epochs import Epoch
+    from p2pnode.loop.methods.epochs import Epoch
     from p2pnode.loop.outcome import Outcome, OutcomeReason
     from p2pnode.loop.swarm import Swarm, join, list_runs
     from p2pnode.metadata.reading import swarm_metadata
@@ -122,7 +122,7 @@ _MODULES = {
     "Contribution": "p2pnode.protocols.rounds.planned.status",
     "ControlError": "p2pnode.errors",
     "DiskError": "p2pnode.errors",
-    "Epoch": "p2pnode.loop.epochs",
+    "Epoch": "p2pnode.loop.methods.epochs",
     "ErrorCode": "p2pnode.errors",
     "MemberEvaluation": "p2pnode.status.evaluation",
     "MemberStatistics": "p2pnode.metadata.statistics",

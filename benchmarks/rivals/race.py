@@ -29,7 +29,7 @@ from benchmarks.common.records import Record
 from benchmarks.rivals import settings
 from benchmarks.rivals.member import CLASSES, make_model
 from benchmarks.rivals.settings import MEMBERS, Run
-from p2pnode.loop.joining import JOIN_VARIABLE
+from p2pnode.loop.link.joining import JOIN_VARIABLE
 
 SIMILARITY = 0.1  # The part of skewed data that is dealt at random, as in arXiv 1910.06378.
 EVALUATION_BATCH = 250

@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks import size
 from p2pnode.ipc.calls import Publish
-from p2pnode.loop.node_process import NodeProcess
+from p2pnode.loop.link.node_process import NodeProcess
 from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.protocols.api.jobs import StepsTaken, Terms
 

@@ -19,7 +19,7 @@ from benchmarks.workloads.recipe import Recipe
 from p2pnode import Swarm
 
 if TYPE_CHECKING:
-    from p2pnode.loop.epochs import Epoch
+    from p2pnode.loop.methods.epochs import Epoch
 
 P = ParamSpec("P")
 T = TypeVar("T")

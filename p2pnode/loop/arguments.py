@@ -15,7 +15,7 @@ from torch.nn.parameter import is_lazy
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.sharing import Share
 from p2pnode.loop.host.validation import Evaluate
-from p2pnode.loop.joining import TIMEOUT_S
+from p2pnode.loop.link.joining import TIMEOUT_S
 from p2pnode.protocols.wire.limits import PLANNED_MEMBERS_MAX
 from p2pnode.storage.gradient_terms import GradientTerms
 

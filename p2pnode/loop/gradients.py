@@ -22,10 +22,10 @@ from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.ipc.calls import ShareGradient
 from p2pnode.learning.gradients import GradientCode
 from p2pnode.learning.hooks.step_hook import StepArguments, StepHook, on_gradients, trains_any
-from p2pnode.loop.change_watch import compute_checksums
 from p2pnode.loop.host.model import LoopModel
-from p2pnode.loop.node_process import NodeProcess
-from p2pnode.loop.planned import PlannedRun
+from p2pnode.loop.link.node_process import NodeProcess
+from p2pnode.loop.link.planned import PlannedRun
+from p2pnode.loop.watches.change_watch import compute_checksums
 from p2pnode.notices import notify
 from p2pnode.protocols.api.effects import GradientsGathered
 from p2pnode.protocols.api.gradients import StepKind

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from p2pnode.loop.lifecycle import Lifecycle
+from p2pnode.loop.link.planned import Comparison
 from p2pnode.loop.member import Member
-from p2pnode.loop.planned import Comparison
-from p2pnode.loop.stepping import Stepper
-from p2pnode.loop.swapping import WeightSwap
+from p2pnode.loop.methods.lifecycle import Lifecycle
+from p2pnode.loop.methods.stepping import Stepper
+from p2pnode.loop.methods.swapping import WeightSwap
 
 
 class CallbackHooks:

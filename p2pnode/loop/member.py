@@ -17,13 +17,13 @@ from p2pnode.learning.gradients import GradientCode
 from p2pnode.loop.arguments import Arguments
 from p2pnode.loop.gradients import GradientHook
 from p2pnode.loop.host.model import LoopModel
-from p2pnode.loop.load_watch import LoadWatch
-from p2pnode.loop.node_process import NodeProcess
-from p2pnode.loop.planned import PlannedRun
+from p2pnode.loop.link.node_process import NodeProcess
+from p2pnode.loop.link.planned import PlannedRun
+from p2pnode.loop.link.waiting import Waiting
 from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.loop.sessions.session import LoopSession
-from p2pnode.loop.setup_watch import SetupWatch
-from p2pnode.loop.waiting import Waiting
+from p2pnode.loop.watches.load_watch import LoadWatch
+from p2pnode.loop.watches.setup_watch import SetupWatch
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.storage.runs import Run, read_run

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.joining import find_invitation, resolve_data_dir
-from p2pnode.loop.node_process import load_settings
+from p2pnode.loop.link.joining import find_invitation, resolve_data_dir
+from p2pnode.loop.link.node_process import load_settings
 from p2pnode.metadata.source import MetadataSource, source_for
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.metadata import Metadata

@@ -28,13 +28,13 @@ from p2pnode.ipc.calls import (
     StartNode,
 )
 from p2pnode.ipc.statistics import COUNT_MIN, StatisticsDisclosure, Values
-from p2pnode.loop.joining import (
+from p2pnode.loop.link.joining import (
     find_invitation,
     is_own_invitation,
     resolve_data_dir,
     show_invitation,
 )
-from p2pnode.loop.node_process import NodeProcess, load_settings
+from p2pnode.loop.link.node_process import NodeProcess, load_settings
 from p2pnode.metadata.reading import WAIT_S
 from p2pnode.metadata.source import RETRY_DELAY_S, MetadataSource, source_for
 from p2pnode.metadata.statistics import SwarmStatistics, add_up, to_tensors

@@ -62,10 +62,15 @@ class Throttle:
     def update(self, now: float, *, authors: int) -> None:
         """Advance the clock, and start or end a period of catching up."""
         self._now = now
-        limits = self._limits
         states = self._peer_states.values()
         if self.outage_s(now) and any(state.is_compared or state.conflict for state in states):
             self._outage_since = NEVER
+        self._follow_missing_entries(now)
+        self._follow_unapplied_rounds(authors)
+
+    def _follow_missing_entries(self, now: float) -> None:
+        """The cooldown keeps a peer that claims entries without end from stopping this node."""
+        limits = self._limits
         is_lagging = (
             self._adoption.is_needed(now) or self._repair.missing_entries > limits.lag_entries_max
         )
@@ -75,6 +80,8 @@ class Throttle:
             self._catch_up_until = now + limits.lag_s_max
             self._next_catch_up_at = now + CATCH_UP_COOLDOWN_FACTOR * limits.lag_s_max
         self._is_catching_up = self._catch_up_until is not None and now < self._catch_up_until
+
+    def _follow_unapplied_rounds(self, authors: int) -> None:
         if self._settings.trains_without_entries and self._lag_rounds(authors) > LAG_ROUNDS_MAX:
             self._lag_start = self._lag_start or (self._now, self._swarm_entries())
         elif self._replicator.has_agreed or not self._peer_states:  # Not between two checkpoints.

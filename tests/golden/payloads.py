@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from p2pnode.config import invitation
-from p2pnode.loop.evaluation import LocalEvaluation
+from p2pnode.loop.methods.evaluation import LocalEvaluation
 from p2pnode.metadata import shared_statistics
 from p2pnode.metadata.statistics import SwarmStatistics
 from p2pnode.network.access.credentials import Credentials, InvitationProof

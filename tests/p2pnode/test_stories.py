@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 import p2pnode
-from p2pnode.loop.joining import _notify_once
+from p2pnode.loop.link.joining import _notify_once
 from tests.support.commands import command
 from tests.support.daemons import Daemon
 from tests.support.daemons import start_daemon as start_daemon

@@ -22,7 +22,7 @@ from statistics import fmean
 import pytest
 import torch
 
-from p2pnode.loop.epochs import COPIES_WERE_LOCAL
+from p2pnode.loop.methods.epochs import COPIES_WERE_LOCAL
 from tests.support.processes import ROOT, environment
 from tests.support.waiting import COME_S, wait_for
 

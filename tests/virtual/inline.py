@@ -16,7 +16,7 @@ from pkgutil import resolve_name
 from types import SimpleNamespace
 from typing import Any
 
-from p2pnode.loop import lifecycle
+from p2pnode.loop.methods import lifecycle
 from p2pnode.loop.swarm import Swarm
 from p2pnode.network.libp2p.initial_weights import (
     HEADER_ONLY,

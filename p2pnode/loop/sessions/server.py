@@ -22,8 +22,8 @@ from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.initial_frozen import frozen_entries
 from p2pnode.learning.files.initial_weights import write_adapter_config, write_initial_weights
 from p2pnode.learning.privacy.loop_budget import LoopBudget
-from p2pnode.loop.exchange import Port
-from p2pnode.loop.node_process import STOP_TIMEOUT_S
+from p2pnode.loop.link.exchange import Port
+from p2pnode.loop.link.node_process import STOP_TIMEOUT_S
 from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.sessions.context import LatestCopy, LoopContext, StartingPoint
 from p2pnode.loop.sessions.metrics import ReportedMetrics

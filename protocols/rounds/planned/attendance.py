@@ -202,11 +202,7 @@ class Attendance:
         `position` is the run's, and `linked` are the members to which this node has a link.
         """
         records = [own, *(member.record for member in self.members.values())]
-        releases: dict[bytes, list[tuple[Release, bool]]] = {}
-        for record in records:
-            for release in record.releases:
-                is_trusted = record.author in (own.author, creator)
-                releases.setdefault(release.member, []).append((release, is_trusted))
+        releases = _releases_by_member(records, trusted=(own.author, creator))
         was_released = any(
             is_trusted and release.counted_steps >= own.counted_steps
             for release, is_trusted in releases.get(tag_of(own.author), ())
@@ -216,13 +212,10 @@ class Attendance:
             is_apart = member.is_silent and member.record.author not in linked
             member.was_apart |= is_apart or was_released or not member.is_heard
             self._follow_lag(member, own, now, position=position)
-            # Not any member may release one that this node still hears. And a release is
-            # outdated once its member has taken further steps.
             valid = [
                 release
                 for release, is_trusted in releases.get(tag_of(member.record.author), ())
-                if (is_trusted or member.is_offline)
-                and release.counted_steps >= member.record.counted_steps
+                if _is_valid(release, member, is_trusted=is_trusted)
             ]
             is_left_behind = any(_leaves_behind(each, member, position) for each in valid)
             member.is_released = bool(valid)
@@ -402,6 +395,25 @@ def _is_catching_up(member: Member, position: float) -> bool:
     record = member.record
     is_repeating = record.steps < record.first_step(position)
     return not member.is_silent and (is_repeating or member.restarts >= CRASH_LOOP_RESTARTS)
+
+
+def _releases_by_member(
+    records: list[ProgressRecord], *, trusted: Container[PeerId | None]
+) -> dict[bytes, list[tuple[Release, bool]]]:
+    """Return the releases for each member's tag, and for each whether its author is trusted."""
+    releases: dict[bytes, list[tuple[Release, bool]]] = {}
+    for record in records:
+        for release in record.releases:
+            releases.setdefault(release.member, []).append((release, record.author in trusted))
+    return releases
+
+
+def _is_valid(release: Release, member: Member, *, is_trusted: bool) -> bool:
+    if release.counted_steps < member.record.counted_steps:
+        return False  # The member has come back, and taken further steps.
+    if is_trusted:
+        return True
+    return member.is_offline  # Otherwise any member could push an active one out of the run.
 
 
 def _leaves_behind(release: Release, member: Member, position: float) -> bool:

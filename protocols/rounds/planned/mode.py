@@ -709,10 +709,9 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     @property
     def _have_all_stopped(self) -> bool:
-        has_final_ledger = (
-            self._has_end and not self._is_publishing and bool(self._model.end_digest)
-        )
-        return has_final_ledger and not self._pacing.is_anyone_stepping
+        if not self._has_end or self._is_publishing:
+            return False
+        return bool(self._model.end_digest) and not self._pacing.is_anyone_stepping
 
     @property
     def _has_anyone_finished(self) -> bool:
@@ -859,8 +858,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         member = self._attendance.members.get(record.author)
         is_awaited = member is not None and member in self._pacing.awaited
         is_given_up = member is not None and member.is_absent and not is_awaited
-        is_lost = is_given_up or record.author in self._attendance.banned
-        steps = max(record.published_steps, 0 if is_lost and record.is_stepping else record.steps)
+        steps = self._steps_that_count(record, is_given_up=is_given_up)
         is_finished = record.is_finished and record.trains
         fits_ledger = record.ledger == self._own.ledger or not self._settings.has_ledger
         return MemberProgress(
@@ -882,6 +880,12 @@ class ProgressMode(RecordStore[ProgressRecord]):
             is_private=record.is_private,
             wait=self._describe_wait(member) if member and is_awaited else None,
         )
+
+    def _steps_that_count(self, record: ProgressRecord, *, is_given_up: bool) -> int:
+        is_lost = is_given_up or record.author in self._attendance.banned
+        if is_lost and record.is_stepping:
+            return record.published_steps  # Its later steps will never arrive.
+        return max(record.published_steps, record.steps)
 
     def _describe_wait(self, member: Member) -> Wait:
         record = member.record

@@ -11,7 +11,7 @@ from p2pnode.config.config import Config
 from p2pnode.config.invitation import encode, read_join
 from p2pnode.config.loading import assignments, load
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.joining import find_invitation
+from p2pnode.loop.link.joining import find_invitation
 from p2pnode.network.access.joining import join_addresses
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from tests.support.errors import raises

@@ -16,8 +16,8 @@ from torch.nn.functional import cross_entropy
 
 import p2pnode
 from p2pnode.errors import NotRunning
-from p2pnode.loop import node_process
-from p2pnode.loop.node_process import NodeProcess, load_settings
+from p2pnode.loop.link import node_process
+from p2pnode.loop.link.node_process import NodeProcess, load_settings
 from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.status.holdup import HoldupCause

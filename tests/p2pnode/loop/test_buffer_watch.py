@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from p2pnode.learning.sharing import select_shared, shared_buffer_names
-from p2pnode.loop.buffer_watch import BufferWatch
+from p2pnode.loop.watches.buffer_watch import BufferWatch
 
 
 def test_names_only_learned_buffers_and_only_once(capsys: pytest.CaptureFixture[str]) -> None:

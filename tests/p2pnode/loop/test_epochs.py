@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from p2pnode import OutcomeReason
 from p2pnode.errors import ErrorCode
 from p2pnode.learning.digest import weights_digest
-from p2pnode.loop.epochs import COPIES_WERE_LOCAL, EPOCH_UNFINISHED, LOCAL_STATE_DICT
+from p2pnode.loop.methods.epochs import COPIES_WERE_LOCAL, EPOCH_UNFINISHED, LOCAL_STATE_DICT
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from tests.support.errors import raises
 from tests.support.ranks import distribute, finish_rank, gathered, run_job, start_rank

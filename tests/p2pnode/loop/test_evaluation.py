@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 
 from p2pnode import ConfigError, Swarm
-from p2pnode.loop.evaluation import LocalEvaluation
+from p2pnode.loop.methods.evaluation import LocalEvaluation
 from tests.support.sites import Site, at_once
 from tests.support.sparse_loop import reported
 from tests.support.waiting import wait_for

@@ -21,8 +21,8 @@ from p2pnode.ipc.messages import WriteCheckpoint
 from p2pnode.learning.privacy.budget import Budget
 from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.learning.sparse.round import LocalRounds
-from p2pnode.loop.exchange import INBOX_UPDATES_MAX
-from p2pnode.loop.node_process import NodeProcess
+from p2pnode.loop.link.exchange import INBOX_UPDATES_MAX
+from p2pnode.loop.link.node_process import NodeProcess
 from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.protocols.api.jobs import Apply, Fingerprint, SaveSum, TakeSteps
 from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
@@ -157,7 +157,7 @@ def test_only_exchanges_that_take_much_of_the_time_make_rounds_longer(
     clocks = SimpleNamespace(
         monotonic=lambda: step_s * ann.loop.steps, thread_time=partial(next, readings)
     )
-    monkeypatch.setattr("p2pnode.loop.exchange.time", clocks)
+    monkeypatch.setattr("p2pnode.loop.link.exchange.time", clocks)
     ann.session.exchange.share_max = 0.1
     *_, previous, last = [ann.round(peers=()) for _ in range(4)]
     assert last.codes

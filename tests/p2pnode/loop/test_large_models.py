@@ -14,7 +14,7 @@ from torch import nn
 
 import p2pnode
 from p2pnode.learning.files import stash
-from p2pnode.loop.joining import JOIN_VARIABLE
+from p2pnode.loop.link.joining import JOIN_VARIABLE
 from p2pnode.protocols.encoding.streamed import StreamedModel
 from tests.support.large_loop import MODEL_BYTES, large_model
 from tests.support.processes import environment

@@ -14,7 +14,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from p2pnode import OutcomeReason
 from p2pnode.integrations.callback import LoopCallback
-from p2pnode.loop.load_watch import LoadWatch
+from p2pnode.loop.watches.load_watch import LoadWatch
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from tests.support.sites import Site, train_until
 

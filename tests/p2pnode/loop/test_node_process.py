@@ -19,7 +19,7 @@ import p2pnode
 from p2pnode.errors import ErrorCode, NotRunning, P2PNodeError
 from p2pnode.ipc.calls import CALLS, CreateInvitation, ReadStatus, SaveCheckpoint, StartNode
 from p2pnode.ipc.codec import LENGTH_BYTES, decode_frame, decode_named, encode_frame
-from p2pnode.loop.node_process import NodeProcess, load_settings
+from p2pnode.loop.link.node_process import NodeProcess, load_settings
 from p2pnode.monitoring.client import ask
 from p2pnode.node.persistence.last_start import read_last_start
 from p2pnode.storage.directory import LOG_FILE

@@ -25,9 +25,9 @@ import p2pnode
 from p2pnode import Outcome, OutcomeReason
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.calls import CallMean
+from p2pnode.loop.link.node_process import NodeProcess
 from p2pnode.loop.member import ALL_ARE_PRIVATE
-from p2pnode.loop.node_process import NodeProcess
-from p2pnode.loop.stepping import RUN_HAS_ENDED
+from p2pnode.loop.methods.stepping import RUN_HAS_ENDED
 from p2pnode.protocols.rounds.planned.progress import MEAN_VALUES_MAX
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from p2pnode.storage.lock import lock_holder
@@ -499,7 +499,7 @@ def test_ctrl_c_ends_each_wait_and_leaves_the_run_to_resume(
         signal.raise_signal(signal.SIGINT)
 
     at_once(ann.join)  # She takes no step.
-    monkeypatch.setattr("p2pnode.loop.waiting._WaitLine.show", press_ctrl_c)
+    monkeypatch.setattr("p2pnode.loop.link.waiting._WaitLine.show", press_ctrl_c)
     steps = 0
     for wait in WAITS.values():
         bob.join(resume_step=steps)

@@ -14,7 +14,7 @@ from torch import nn
 from torch.nn.functional import mse_loss
 
 import p2pnode
-from p2pnode.loop import ending
+from p2pnode.loop.methods import ending
 from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse import scales
 from p2pnode.protocols.wire.identity import author_of

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 import p2pnode
 from p2pnode import AlertCode, OutcomeReason
 from p2pnode.errors import ErrorCode, P2PNodeError
-from p2pnode.loop.planned import RESULT_REPEATED
+from p2pnode.loop.link.planned import RESULT_REPEATED
 from p2pnode.monitoring.client import ask
 from p2pnode.status.holdup import GET_FINAL_MODEL, HoldupCause
 from tests.p2pnode.loop.joining import wait_for_cause

@@ -181,7 +181,7 @@ def test_member_that_crashed_at_its_first_link_does_not_wait_for_a_finished_run(
     bob = Member(tmp_path / "bob", ann.join(run="first").invite())
     first = ann.swarm.run.id
     with monkeypatch.context() as patch, raises(ErrorCode.NODE_START_FAILED):
-        patch.setattr("p2pnode.loop.node_process.PROGRAM", "tests.support.crashing_node")
+        patch.setattr("p2pnode.loop.link.node_process.PROGRAM", "tests.support.crashing_node")
         bob.join(run="first", min_members=2)
     ann.swarm.close()
     ann.join(run="second")

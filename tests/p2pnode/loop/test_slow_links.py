@@ -17,7 +17,7 @@ from torch import nn
 
 import p2pnode
 from p2pnode.learning.files import stash
-from p2pnode.loop.planned import PlannedRun
+from p2pnode.loop.link.planned import PlannedRun
 from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.status.alerts import AlertCode
 from tests.virtual.lab import Lab, Machine, run_lab
@@ -114,7 +114,7 @@ def test_an_epoch_ends_with_one_model_however_long_updates_take(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tests.virtual.lab.POLL_S", 3.0)
-    monkeypatch.setattr("p2pnode.loop.planned.COMPARISONS_MAX", 4)
+    monkeypatch.setattr("p2pnode.loop.link.planned.COMPARISONS_MAX", 4)
     monkeypatch.setattr("p2pnode.protocols.sparse.sync_interval.UPDATES_MIN", 1)
     study = Study(epochs=2, epoch_steps=2, plan=40, width=60_000, update_factor=1500)
     assert not [line for line in printed(study.run(tmp_path, seconds=900)) if "no step" in line]

@@ -20,14 +20,14 @@ from p2pnode.config.invitation import find_invitations
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.calls import Notice
 from p2pnode.ipc.codec import encode_frame
-from p2pnode.loop.change_watch import (
+from p2pnode.loop.link.joining import JOIN_VARIABLE, find_invitation
+from p2pnode.loop.sessions.metrics import METRICS_MAX, ReportedMetrics
+from p2pnode.loop.watches.change_watch import (
     MODEL_UNCHANGED,
     UNCHANGED_STEPS_MAX,
     WATCH_INTERVAL_STEPS,
     ChangeWatch,
 )
-from p2pnode.loop.joining import JOIN_VARIABLE, find_invitation
-from p2pnode.loop.sessions.metrics import METRICS_MAX, ReportedMetrics
 from p2pnode.storage import history
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.store import Store

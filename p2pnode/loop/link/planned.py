@@ -17,10 +17,10 @@ from hashlib import sha256
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.ipc.calls import ApplyArrived, CallMean, ReportSteps, ShareGradient, StateDigest
 from p2pnode.loop.host.model import LoopModel
-from p2pnode.loop.node_process import NodeProcess
+from p2pnode.loop.link.node_process import NodeProcess
+from p2pnode.loop.link.returning import describe_catching_up
+from p2pnode.loop.link.waiting import Waiting
 from p2pnode.loop.outcome import Outcome, OutcomeReason
-from p2pnode.loop.returning import describe_catching_up
-from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.effects import GradientsGathered, MeanReturned
 from p2pnode.protocols.api.gradients import StepKind

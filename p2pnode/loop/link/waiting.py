@@ -19,9 +19,9 @@ import msgspec
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.distributed.ranks import Ranks
-from p2pnode.loop.exchange import Exchange
 from p2pnode.loop.host.model import LoopModel
-from p2pnode.loop.node_process import NodeProcess
+from p2pnode.loop.link.exchange import Exchange
+from p2pnode.loop.link.node_process import NodeProcess
 from p2pnode.notices import notify
 from p2pnode.protocols.rounds.planned.status import MemberProgress
 from p2pnode.protocols.wire.quoting import list_names

@@ -11,9 +11,9 @@ import torch
 
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.learning.files.stash import stash
-from p2pnode.loop.change_watch import compute_checksums
+from p2pnode.loop.link.planned import apply_arrived
 from p2pnode.loop.member import Member, State
-from p2pnode.loop.planned import apply_arrived
+from p2pnode.loop.watches.change_watch import compute_checksums
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import StreamedModel, copy_into, sources_of
 

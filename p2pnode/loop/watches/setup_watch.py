@@ -24,8 +24,8 @@ from p2pnode.learning.label_meter import find_head
 from p2pnode.learning.setup import InputMeter, base_rate, shared_ids
 from p2pnode.learning.traits import names_in_data
 from p2pnode.loop.host.model import LoopModel
-from p2pnode.loop.node_process import NodeProcess
-from p2pnode.loop.waiting import Waiting
+from p2pnode.loop.link.node_process import NodeProcess
+from p2pnode.loop.link.waiting import Waiting
 from p2pnode.notices import notify
 from p2pnode.protocols.api.setup import INPUTS_MIN, Setup
 

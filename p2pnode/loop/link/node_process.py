@@ -39,7 +39,7 @@ from p2pnode.ipc.calls import (
 from p2pnode.ipc.codec import decode_answer, decode_named, encode_frame
 from p2pnode.ipc.processes import child_environment, python_executable
 from p2pnode.ipc.service import Connection
-from p2pnode.loop.joining import JOIN_VARIABLE
+from p2pnode.loop.link.joining import JOIN_VARIABLE
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.effects import PaceChanged, TermsChanged
 from p2pnode.protocols.api.jobs import Request, Result, Terms

@@ -14,16 +14,16 @@ from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, with_hints
 from p2pnode.ipc.calls import ReportEvaluation
 from p2pnode.ipc.statistics import COUNT_MIN, StatisticsDisclosure
 from p2pnode.learning.digest import weights_digest
-from p2pnode.loop.buffer_watch import BufferWatch
-from p2pnode.loop.change_watch import ChangeWatch
-from p2pnode.loop.epochs import Epochs
-from p2pnode.loop.evaluation import LocalEvaluation
-from p2pnode.loop.lifecycle import Lifecycle
-from p2pnode.loop.mean_values import MeanValues, check_weight
+from p2pnode.loop.link.node_process import NodeProcess
+from p2pnode.loop.link.planned import RESULT_UNKNOWN
 from p2pnode.loop.member import ALL_ARE_PRIVATE, Member, State
-from p2pnode.loop.node_process import NodeProcess
-from p2pnode.loop.planned import RESULT_UNKNOWN
-from p2pnode.loop.swapping import WeightSwap
+from p2pnode.loop.methods.epochs import Epochs
+from p2pnode.loop.methods.evaluation import LocalEvaluation
+from p2pnode.loop.methods.lifecycle import Lifecycle
+from p2pnode.loop.methods.mean_values import MeanValues, check_weight
+from p2pnode.loop.methods.swapping import WeightSwap
+from p2pnode.loop.watches.buffer_watch import BufferWatch
+from p2pnode.loop.watches.change_watch import ChangeWatch
 from p2pnode.notices import notify
 from p2pnode.status.evaluation import EVALUATION_LABEL
 from p2pnode.storage.runs import TRAIN_AGAIN_HINT

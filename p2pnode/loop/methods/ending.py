@@ -10,10 +10,10 @@ import time
 
 from p2pnode.ipc.calls import ApplyArrived, FinishUpdates, SaveCheckpoint, SaveProgress
 from p2pnode.learning.digest import weights_digest
-from p2pnode.loop.node_process import NodeProcess
+from p2pnode.loop.link.node_process import NodeProcess
+from p2pnode.loop.link.waiting import Waiting
 from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.loop.sessions.session import LoopSession
-from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.api.phases import Phase

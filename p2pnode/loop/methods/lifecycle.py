@@ -28,12 +28,12 @@ from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, with_hints
 from p2pnode.ipc.calls import FinishUpdates, ReportSteps
 from p2pnode.learning.digest import weights_digest
 from p2pnode.loop.arguments import Arguments
-from p2pnode.loop.ending import Ending
-from p2pnode.loop.epochs import COPIES_WERE_LOCAL, Epochs
+from p2pnode.loop.link.node_process import NodeProcess
 from p2pnode.loop.member import Member, State
-from p2pnode.loop.node_process import NodeProcess
+from p2pnode.loop.methods.ending import Ending
+from p2pnode.loop.methods.epochs import COPIES_WERE_LOCAL, Epochs
+from p2pnode.loop.methods.swapping import WeightSwap
 from p2pnode.loop.outcome import Outcome, OutcomeReason
-from p2pnode.loop.swapping import WeightSwap
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import widened

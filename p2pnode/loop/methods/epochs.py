@@ -21,10 +21,10 @@ from torch.utils.data import IterableDataset
 
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.learning.setup import shared_ids
-from p2pnode.loop.change_watch import compute_checksums
+from p2pnode.loop.link.returning import check_epochs, check_whole_plan
 from p2pnode.loop.member import Member
-from p2pnode.loop.returning import check_epochs, check_whole_plan
-from p2pnode.loop.swapping import WeightSwap
+from p2pnode.loop.methods.swapping import WeightSwap
+from p2pnode.loop.watches.change_watch import compute_checksums
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import named_tensors
 

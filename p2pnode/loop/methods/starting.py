@@ -38,21 +38,23 @@ from p2pnode.learning.privacy.loop_budget import (
     find_step_counter,
 )
 from p2pnode.learning.sharing import select_shared, shared_buffer_names
-from p2pnode.loop import gradients, returning
+from p2pnode.loop import gradients
 from p2pnode.loop.arguments import Arguments, check_shapes_are_known
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.unshared import FrozenRecord
-from p2pnode.loop.joining import report_start, show_invitation
-from p2pnode.loop.lifecycle import members_of_this_thread
-from p2pnode.loop.load_watch import LoadWatch
+from p2pnode.loop.link import returning
+from p2pnode.loop.link.joining import report_start, show_invitation
+from p2pnode.loop.link.node_process import NodeProcess, load_settings
+from p2pnode.loop.link.planned import apply_arrived
+from p2pnode.loop.link.waiting import Waiting
 from p2pnode.loop.member import ALL_ARE_PRIVATE, Member
-from p2pnode.loop.node_process import NodeProcess, load_settings
-from p2pnode.loop.planned import apply_arrived
+from p2pnode.loop.methods.lifecycle import members_of_this_thread
 from p2pnode.loop.sessions.context import LoopContext
 from p2pnode.loop.sessions.server import LoopServer
-from p2pnode.loop.waiting import Waiting
+from p2pnode.loop.watches.load_watch import LoadWatch
 from p2pnode.notices import notify
+from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.encoding import tensors
 from p2pnode.status.reach import invitation_document
@@ -222,15 +224,7 @@ def _load_starting_point(loop: LoopModel, trainer: LoopServer | None) -> None:
 
 
 def _catch_up(member: Member, node: NodeProcess) -> int:
-    arguments = member.arguments
-    members = member.started.members
-    lacks_members = members is not None and members < max(2, arguments.min_members)
-    if lacks_members and arguments.invitation is None and not arguments.is_quiet:
-        with suppress(P2PNodeError, TimeoutError):  # A node that stops is reported.
-            invitation = node.call(CreateInvitation())
-            notify("others join this swarm, and all of its runs, with this invitation:")
-            show_invitation(invitation_document(invitation))
-
+    _invite_if_needed(member, node)
     catching_up = node.submit(AwaitUpdates())
     member.waiting.until(catching_up.done)
     node.result_of_joining(catching_up)
@@ -243,19 +237,48 @@ def _catch_up(member: Member, node: NodeProcess) -> int:
     pace = node.pace
     if member.started.last_plan:
         notify(returning.describe_changed_plan(member.started.last_plan, pace))
-    if not arguments.is_quiet:
-        with suppress(P2PNodeError, TimeoutError):
-            status = node.call(ReadStatus())
-            is_resumed = member.started.is_resumed
-            trains = arguments.trains and pace.has_quorum and not pace.has_missed_end
-            skips = arguments.resume_step == "run"
-            report_start(status, is_resumed=is_resumed, steps=steps, trains=trains, skips=skips)
-    if arguments.resume_step != "run" and steps < pace.first_step and not pace.has_missed_end:
-        if steps:
-            notify(returning.describe_catching_up(steps, pace.first_step))
-        else:
-            notify(returning.describe_old_weights(pace.first_step))
+    if not member.arguments.is_quiet:
+        _report_start(member, node, pace, steps)
+    _report_discarded_steps(member, pace, steps)
     return steps
+
+
+def _invite_if_needed(member: Member, node: NodeProcess) -> None:
+    arguments = member.arguments
+    members = member.started.members
+    if arguments.is_quiet or arguments.invitation is not None:
+        return  # A guest leaves the inviting to its host.
+    if members is None:
+        return  # An open swarm needs no invitation.
+    if members >= max(2, arguments.min_members):
+        return  # The invitation is a secret, so it is not printed without need.
+    with suppress(P2PNodeError, TimeoutError):  # A node that stops is reported.
+        invitation = node.call(CreateInvitation())
+        notify("others join this swarm, and all of its runs, with this invitation:")
+        show_invitation(invitation_document(invitation))
+
+
+def _report_start(member: Member, node: NodeProcess, pace: Pace, steps: int) -> None:
+    arguments = member.arguments
+    with suppress(P2PNodeError, TimeoutError):
+        report_start(
+            node.call(ReadStatus()),
+            is_resumed=member.started.is_resumed,
+            steps=steps,
+            trains=arguments.trains and pace.has_quorum and not pace.has_missed_end,
+            skips=arguments.resume_step == "run",
+        )
+
+
+def _report_discarded_steps(member: Member, pace: Pace, steps: int) -> None:
+    if member.arguments.resume_step == "run" or steps >= pace.first_step:
+        return
+    if pace.has_missed_end:
+        return  # No member waits for it any longer.
+    if steps:
+        notify(returning.describe_catching_up(steps, pace.first_step))
+    else:
+        notify(returning.describe_old_weights(pace.first_step))
 
 
 def _check_has_room(node: NodeProcess) -> None:
