@@ -571,8 +571,16 @@ def _not_admitted_alert(status: NodeStatus, joining: JoinStatus) -> Alert:
     return _alert(AlertCode.NOT_ADMITTED, Severity.WARNING, message, *hints)
 
 
+def _should_have_peer(status: NodeStatus) -> bool:
+    if status.is_rolled_back or any(visitor.is_split for visitor in status.visitors):
+        return False  # These have their own alerts.
+    if status.trainer.state is TrainerState.FINISHED:
+        return False  # Daemons leave a run that has ended.
+    return _is_overdue(status)
+
+
 def _is_overdue(status: NodeStatus) -> bool:
-    """Return True if a node should have a peer by now."""
+    """Return True if a node has had the time to find a peer."""
     joining = status.joining
     if joining is None:
         return status.uptime_s > NO_PEERS_GRACE_S
@@ -605,8 +613,7 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
             *hints,
             subject=refusal.peer_id,
         )
-    is_split = any(visitor.is_split for visitor in status.visitors)  # That has its own alert.
-    if not status.peers and not is_split and _is_overdue(status):
+    if not status.peers and _should_have_peer(status):
         yield no_peers_alert(status)
     for source in status.discovery:
         if source.error:

@@ -212,14 +212,9 @@ class Rounds:
         """Record what a task has done for `job`, or a loop by itself."""
         self._forecaster.on_trained(result)
         if job is not None:
-            self._waits_at = job.steps_max if result.is_waiting else None
-            self.has_finished |= job.is_finishing and not (result.codes or result.is_partial)
-        elif result.codes and not self._is_in_round:
-            self._schedule.on_round_started(now)
-        if job is not None or result.codes or result.is_last:
-            self.expects_entries = False
-            self._is_in_round = result.is_partial
-        self.owns_log |= job is not None or result.poll > self._lent_at_poll
+            self._on_job_done(result, job)
+        else:
+            self._on_loop_result(result, now)
         if result.poll:
             self.participants.on_update(self._me, now)
         elif result.codes and self.delivery is not None:
@@ -232,6 +227,24 @@ class Rounds:
         if drops >= PERSISTENT_DROPS and self._settings.on_data_change == "accept":
             self._accepted_changes += 1
         self.has_finished |= result.is_last
+
+    def _on_job_done(self, result: StepsTaken, job: TakeSteps) -> None:
+        self._waits_at = job.steps_max if result.is_waiting else None
+        if job.is_finishing and not (result.codes or result.is_partial):
+            self.has_finished = True  # Nothing was left to publish.
+        self.expects_entries = False
+        self._is_in_round = result.is_partial
+        self.owns_log = True  # A task's terms end with its job.
+
+    def _on_loop_result(self, result: StepsTaken, now: float) -> None:
+        if result.poll > self._lent_at_poll:
+            self.owns_log = True  # The loop has received newer terms, under which it won't write.
+        if not (result.codes or result.is_last):
+            return  # It still has its terms for the log's next position.
+        if result.codes and not self._is_in_round:
+            self._schedule.on_round_started(now)
+        self.expects_entries = False
+        self._is_in_round = result.is_partial
 
     # For in-network aggregation
 

@@ -19,6 +19,7 @@ from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.encoding.streamed import is_finite
 from p2pnode.protocols.encoding.tensors import Model
+from p2pnode.protocols.rounds.planned.status import MemberProgress
 from p2pnode.protocols.rounds.status import DepartureStatus
 from p2pnode.status.progress import SwarmProgress, contributions, describe_minority
 from p2pnode.storage.runs import Run
@@ -67,12 +68,18 @@ class Ending:
                 exchange.end()
         if not will_resume:  # The script may be killed during a long wait.
             self._wait_for(SaveProgress(has_local_state=self._session.keep_local_state()))
-        is_expected = self._node.is_running and not (will_resume or self._node.pace.has_missed_end)
-        if is_expected and (is_lacking or not self._is_published):
-            notify(
-                "warning: the shared model lacks some of your training, because your last updates "
-                "could not be published"
-            )
+        if not will_resume and (is_lacking or not self._is_published):
+            self._warn_of_lost_updates()
+
+    def _warn_of_lost_updates(self) -> None:
+        if not self._node.is_running:
+            return  # That is an error of its own.
+        if self._node.pace.has_missed_end:
+            return  # Its steps have not counted anyway.
+        notify(
+            "warning: the shared model lacks some of your training, because your last updates "
+            "could not be published"
+        )
 
     def _publish_next(self) -> bool:
         """Return True once the last update is published, or can't be."""
@@ -97,7 +104,7 @@ class Ending:
 
         def is_delivered() -> bool:
             progress = self._node.read_progress()
-            if progress is None or _departure(progress).is_delivered:
+            if progress is not None and _departure(progress).is_delivered:
                 return True
             if is_late := time.monotonic() >= deadline:
                 notify("some peers lack this loop's last updates; they get them at its next start")
@@ -110,11 +117,9 @@ class Ending:
     def choose(self, run: Run, local: Model, *, has_loaded: bool, has_waited: bool) -> Outcome:
         """Decide whether the shared weights replace `local`, and save those if so."""
         session = self._session
-        progress = self._node.read_progress()
-        members = progress.members if progress else ()
+        members = self._read_members()
         is_final = self._node.pace.phase is Phase.OVER
-        needs_final = has_waited and self._node.pace.has_end
-        if not self._node.is_running or (needs_final and not is_final):
+        if self._is_interrupted(has_waited=has_waited):
             if local:
                 notify(f"keeping the local weights, {session.save_local(local)}")
             return Outcome(reason=OutcomeReason.INTERRUPTED)
@@ -151,6 +156,26 @@ class Ending:
             members=contributions(members),
             is_final=is_final,
         )
+
+    def _read_members(self) -> tuple[MemberProgress, ...]:
+        """A busy node answers late. Without its answer, this member would seem to be alone."""
+        deadline = time.monotonic() + self._stall_s_max
+        progress: SwarmProgress | None = None
+
+        def has_answered() -> bool:
+            nonlocal progress
+            progress = self._node.read_progress()
+            return progress is not None or time.monotonic() >= deadline
+
+        self._waiting.until(has_answered)
+        return progress.members if progress else ()
+
+    def _is_interrupted(self, *, has_waited: bool) -> bool:
+        if not self._node.is_running:
+            return True
+        if not (has_waited and self._node.pace.has_end):
+            return False  # Any shared model will do.
+        return self._node.pace.phase is not Phase.OVER
 
     def _wait_for(self, call: Request[None]) -> None:
         """The node's alerts report a failure."""

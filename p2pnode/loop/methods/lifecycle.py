@@ -35,6 +35,7 @@ from p2pnode.loop.methods.epochs import COPIES_WERE_LOCAL, Epochs
 from p2pnode.loop.methods.swapping import WeightSwap
 from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.notices import notify, printable
+from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import widened
 from p2pnode.protocols.rounds.planned.status import Contribution
@@ -359,9 +360,7 @@ def _check_ended_well(choice: Outcome, member: Member, *, has_waited: bool) -> N
     if choice.reason is OutcomeReason.INTERRUPTED:
         if member.node is not None:
             member.node.check_not_banned()
-        cause = "its node has stopped" if member.has_lost_node else "its last updates are stuck"
-        log_path = member.arguments.directory / LOG_FILE
-        problem = with_hints(f"{cause} (see {log_path})", "start the script again")
+        problem = _describe_interruption(member)
     elif lacks_result and choice.is_final and has_waited:
         problem = str(choice)
     else:
@@ -369,6 +368,16 @@ def _check_ended_well(choice: Outcome, member: Member, *, has_waited: bool) -> N
     raise P2PNodeError(
         f"this member has ended without the final model: {problem}", code=ErrorCode.NO_FINAL_MODEL
     )
+
+
+def _describe_interruption(member: Member) -> str:
+    log_path = member.arguments.directory / LOG_FILE
+    if member.has_lost_node:
+        return with_hints(f"its node has stopped (see {log_path})", "start the script again")
+    if member.node is not None and member.node.pace.phase is Phase.DESERTED:
+        line = "all members that train have gone without finishing"
+        return with_hints(line, "start their scripts again, and then this one")
+    return with_hints(f"its last updates are stuck (see {log_path})", "start the script again")
 
 
 def _mark_finished(

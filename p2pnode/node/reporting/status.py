@@ -154,10 +154,10 @@ def _trainer(parts: Components, core: CoreStatus) -> TrainerStatus:
     state = TrainerState.WORKING
     if failure is not None:
         state = TrainerState.FAILING
-    elif parts.config.evaluate_only:
-        state = TrainerState.EVALUATING
     elif progress is not None and progress.pace.is_frozen:
         state = TrainerState.FINISHED
+    elif parts.config.evaluate_only:
+        state = TrainerState.EVALUATING
     elif parts.bursts is not None:
         is_woken = parts.bursts.state is TrainerState.IDLE and _is_training(core)
         state = TrainerState.WORKING if is_woken else parts.bursts.state

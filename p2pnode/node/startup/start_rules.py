@@ -200,9 +200,14 @@ class _Start:
 
     def _refers_to(self, run: Run) -> bool:
         stated = self._stated
-        was_test = run.state is RunState.ALONE and stated.min_members > 1
-        is_wanted = stated.continue_finished or stated.has_checkpoint or self._stays_finished(run)
-        return self._stored.fits and (is_wanted or not (run.is_finished or was_test))
+        if not self._stored.fits:
+            return False
+        if stated.continue_finished or stated.has_checkpoint or self._stays_finished(run):
+            return True  # The user has identified this run.
+        if run.is_finished:
+            return False
+        # A member that has trained alone, and now wants partners, has only tried its script.
+        return not (run.state is RunState.ALONE and stated.min_members > 1)
 
     def _is_rolled_back(self, run: Run) -> bool:
         return run.id in self._stored.rollback.replaces

@@ -277,16 +277,8 @@ class Attendance:
     @property
     def expected(self) -> list[Member]:
         """The members that are waited for. One that has left without finishing is expected back."""
-        waits_for_all = not self.has_quorum
-        return [
-            member
-            for member in self.members.values()
-            if (member.record.is_stepping or not member.record.has_left)
-            and (
-                not member.is_absent
-                or (waits_for_all and member.record.is_stepping and not member.is_released)
-            )
-        ]
+        has_quorum = self.has_quorum
+        return [each for each in self.members.values() if _is_expected(each, has_quorum=has_quorum)]
 
     def may_be_replaced(self, member: Member) -> bool:
         """Return True if a member is away, and a successor seems to have taken its place."""
@@ -395,6 +387,17 @@ def _is_catching_up(member: Member, position: float) -> bool:
     record = member.record
     is_repeating = record.steps < record.first_step(position)
     return not member.is_silent and (is_repeating or member.restarts >= CRASH_LOOP_RESTARTS)
+
+
+def _is_expected(member: Member, *, has_quorum: bool) -> bool:
+    record = member.record
+    if not record.is_stepping:
+        return not (record.has_left or member.is_absent)  # It may still have to agree on the end.
+    if not member.is_absent:
+        return True
+    if member.is_released:
+        return False  # A person has decided to go on without it.
+    return not has_quorum  # Otherwise each side of a partition would end with its own model.
 
 
 def _releases_by_member(

@@ -14,15 +14,19 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pnode import Outcome, OutcomeReason
+from p2pnode import ErrorCode, Outcome, OutcomeReason, P2PNodeError
+from p2pnode.loop.link.node_process import NodeProcess
+from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.encoding.tensors import whole
 from p2pnode.status.alerts import AlertCode
+from p2pnode.status.progress import SwarmProgress
 from tests.support.ranks import distribute, finish_rank, gathered, run_job
 from tests.support.sites import (
     PLAN,
     Captured,
     Site,
     at_once,
+    meet,
     network,
     one_outcome,
     real_nodes,
@@ -75,6 +79,36 @@ def test_members_get_the_last_updates_of_a_creator_that_has_gone(ann: Site, tmp_
     plans = {Site(tmp_path / f"guest{plan}", ann): plan for plan in (105, 205, 305)}
     at_once(leave_at_once, *(partial(train_as_planned, *each, members=4) for each in plans.items()))
     one_outcome(*plans)
+
+
+@pytest.mark.long
+def test_an_evaluator_is_told_that_all_who_train_have_gone(ann: Site, bob: Site) -> None:
+    meet({ann: PLAN, bob: 0}, patience_s=0)
+    ann.train(PLAN // 2, step_s=0)
+    with pytest.raises(KeyboardInterrupt), ann.swarm:
+        raise KeyboardInterrupt
+    with pytest.raises(P2PNodeError, match="all members that train have gone") as error:
+        bob.swarm.close()
+    assert error.value.code is ErrorCode.NO_FINAL_MODEL
+
+
+@pytest.mark.long
+def test_a_late_answer_of_the_node_does_not_hide_the_members(
+    ann: Site, bob: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read_progress = NodeProcess.read_progress
+    late: set[NodeProcess] = set()
+
+    def time_out_once(node: NodeProcess) -> SwarmProgress | None:
+        if node.pace.phase is Phase.OVER and node not in late:
+            late.add(node)
+            return None
+        return read_progress(node)
+
+    monkeypatch.setattr(NodeProcess, "read_progress", time_out_once)
+    meet({ann: PLAN, bob: PLAN})
+    outcomes = at_once(partial(ann.finish, step_s=0), partial(bob.finish, step_s=0))
+    assert [len(each.members) for each in outcomes] == [2, 2]
 
 
 # An open-ended run

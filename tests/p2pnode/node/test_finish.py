@@ -64,6 +64,16 @@ def test_the_creator_ends_an_open_ended_run_for_all_even_if_one_is_paused(daemon
     torch.testing.assert_close(one_exported_model(daemon("ann")), final, rtol=0, atol=0)
 
 
+def test_a_daemon_that_only_evaluates_stays_and_reports_the_end(daemon: Start) -> None:
+    ann = daemon("ann")
+    auditor = daemon("auditor", join=[ann.wait_ready()], evaluate_only=True)
+    auditor.wait_ready()
+    auditor.until(lambda status: status["contributors"])
+    assert command("finish", "--data-dir", ann.directory).returncode == 0
+    assert ann.process.wait(COME_S) == 0, ann.log.read_text()
+    auditor.until(lambda status: status["trainer"]["state"] == "finished")
+
+
 @pytest.mark.parametrize("mode", ["sparse", "scalars", "models", "modest"])
 def test_a_member_that_was_offline_gets_the_end_from_any_other(daemon: Start, mode: str) -> None:
     # A `modest` member refuses a last model that fails on its data, as an early one may if each

@@ -145,6 +145,13 @@ def test_a_healthy_or_starting_node_has_no_alerts() -> None:
     assert status_with(state="starting", peer_id=None, peers=0, uptime_s=100.0).alerts == ()
 
 
+def test_a_node_misses_no_peers_once_its_run_has_ended_or_was_rolled_back() -> None:
+    alone = {"peers": 0, "uptime_s": 100.0}
+    assert status_with(**alone, trainer={"state": "finished"}).alerts == ()
+    [alert] = status_with(**alone, is_rolled_back=True).alerts
+    assert alert.code is AlertCode.RUN_ROLLED_BACK
+
+
 def test_a_plan_must_fit_into_the_rest_of_the_data_cap() -> None:
     assert not status_with(data_cap=CAP, ledger={"planned_bytes": 1}).alerts
     assert status_with(data_cap=CAP, ledger={"planned_bytes": 2}).alerts
