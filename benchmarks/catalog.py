@@ -8,6 +8,7 @@ from fnmatch import fnmatchcase
 from benchmarks import (
     BenchmarkError,
     ablations,
+    attacks,
     claims,
     methods,
     open_ended,
@@ -16,24 +17,32 @@ from benchmarks import (
     speed_up,
     standard,
     waits,
+    whole_models,
 )
 from benchmarks.common.jobs import Measurement
 from benchmarks.common.records import Runs
+from benchmarks.grid import published as grid
 from benchmarks.rivals import report as rivals_report
 from benchmarks.rivals import tuned
-from benchmarks.scalars import swarms
+from benchmarks.scalars import memory, swarms
+from benchmarks.scalars import rivals as scalars_rivals
 from benchmarks.tables import hospitals, public
 from benchmarks.workloads import lists, report
 
-RELEASE_MINUTES_MAX = 360  # On two cores.
+RELEASE_MINUTES_MAX = 480  # On two cores.
 
 MEASUREMENTS = [
     *lists.MEASUREMENTS,
+    *grid.MEASUREMENTS,
     *ablations.MEASUREMENTS,
     *speed_up.MEASUREMENTS,
     *waits.MEASUREMENTS,
     *claims.MEASUREMENTS,
+    *whole_models.MEASUREMENTS,
+    *attacks.MEASUREMENTS,
     *swarms.MEASUREMENTS,
+    *scalars_rivals.MEASUREMENTS,
+    *memory.MEASUREMENTS,
     *methods.MEASUREMENTS,
     *open_ended.MEASUREMENTS,
     *scale.MEASUREMENTS,
@@ -48,11 +57,17 @@ MEASUREMENTS = [
 TABLES: dict[str, Callable[[Mapping[str, Runs]], str]] = {
     **dict.fromkeys(lists.LISTS, report.score_table),
     "real": report.cross_check_table,
+    "grid": grid.table,
     "ablations": ablations.table,
     "speed_up": speed_up.table,
     "waits": waits.table,
     "claims": claims.table,
+    "whole_models": whole_models.table,
+    "attacks": attacks.modes_table,
+    "merge_rules": attacks.rules_table,
     "scalars": swarms.table,
+    "scalars_rivals": scalars_rivals.table,
+    "scalars_memory": memory.table,
     "methods": methods.table,
     "open_ended": open_ended.table,
     "scale": scale.table,

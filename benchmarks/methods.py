@@ -1,8 +1,6 @@
 """Tunes p2pnode and the standard synchronous methods for the figure of accuracy against traffic.
 
-    python -m benchmarks methods             prints the values for `TUNED`
-    python -m benchmarks methods --draw FILE  measures three seeds, and draws the figure
-    python -m benchmarks methods --cost      CPU time over that of local steps, with 100 nodes
+    python -m benchmarks methods    prints the values for `TUNED`
 
 Eight simulated nodes train an MLP on skewed shards of Fashion-MNIST, with a cosine schedule. For
 each method and number of rounds, another seed chooses the learning rate and the method's arguments.
@@ -13,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import math
-import time
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import replace
@@ -29,7 +26,6 @@ from benchmarks.common.records import Record, Runs, cell, markdown, standard_err
 from benchmarks.common.simulation import simulate
 from p2pnode.figures import COLORS, figure_axes
 from p2pnode.simulations.result import Point
-from p2pnode.simulations.scenarios.groups import METHODS
 from p2pnode.tasks.images import plain_fashion_mnist
 
 NODES = 8
@@ -180,35 +176,11 @@ def draw(results: Mapping[str, Runs], path: Path) -> None:
         axes.legend(frameon=False)
 
 
-def print_costs() -> None:
-    """Print the CPU time of each method's whole run, over that of nodes that train alone."""
-
-    def cpu_s(name: str, steps: int = 100) -> float:
-        began = time.process_time()
-        keys = {"nodes": 100, "steps": steps, "local_steps": 10, "baseline_lr_factors": 1}
-        p2pnode.simulate(scenario="fleet", arms={name: {"baseline": name}}, test_samples=1, **keys)
-        return time.process_time() - began
-
-    cpu_s("alone", steps=1)  # Loads the data.
-    alone_s = cpu_s("alone")
-    print({name: round(cpu_s(name) / alone_s, 2) for name in METHODS})
-
-
 def main() -> None:
     """Run the command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks methods", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=VARIANTS, default=list(VARIANTS))
-    parser.add_argument("--cost", action="store_true")
-    parser.add_argument("--draw", type=Path, metavar="FILE")
     options = parser.parse_args()
-    if options.draw:
-        results = {"all": [measure(seed) for seed in (1, 2, 3)]}
-        draw(results, options.draw)
-        print(table(results))
-        return
-    if options.cost:
-        print_costs()
-        return
     for method in options.only:
         for rounds in [0] if method in MODES else ROUNDS:
             _, variant, rate = max(tune(each, rounds) for each in VARIANTS[method])

@@ -1,6 +1,6 @@
 """Measures all that the README and the benchmarks page show, and writes both.
 
-    python -m benchmarks release --restart    after the product has changed; about six hours
+    python -m benchmarks release --restart    after the product has changed; up to eight hours
     python -m benchmarks release              continues after an interruption
     python -m benchmarks release --list       shows what is left to do
 

@@ -1,16 +1,12 @@
-"""Measures the models with which the members of `models` and `modest` swarms end.
+"""The models with which the members of `models` and `modest` swarms end.
 
-    python -m benchmarks whole_models            all rows but the largest
-    python -m benchmarks whole_models --rules    all merge rules, with and without attacks
-
-The nodes are simulated, and have skewed shards of Fashion-MNIST. The rules run the scenario
-`attacks`, whose attackers go on during the last merges.
+The nodes are simulated, and have skewed shards of Fashion-MNIST.
 """
 
 from __future__ import annotations
 
-import argparse
 import math
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -19,13 +15,11 @@ from torch import nn
 from torch.optim import SGD
 
 import p2pnode
-from benchmarks.common.records import Record, cell, markdown
+from benchmarks.common.jobs import Measurement
+from benchmarks.common.records import Record, Runs, cell, markdown
 from benchmarks.common.simulation import simulate
-from p2pnode.protocols.merging import RULES
 from p2pnode.simulations.result import Result
 from p2pnode.tasks.images import plain_fashion_mnist
-
-ATTACKS = ("", "flip10", "alie")
 
 
 def make_task(
@@ -55,6 +49,8 @@ _DEVICES = {
     "step_s": 0.2,
     "local_steps": 10,
     "cycle_s": 2.0,
+    "seconds": 70.0,
+    "quiet_s": 28.0,
 }
 _NORM = {
     "task": partial(make_task, rate=0.1, horizon=200, has_norm=True),
@@ -64,15 +60,17 @@ _NORM = {
 }
 _PLANNED = {"task": partial(make_task, rate=0.2, horizon=400), "alpha": 0.3, "steps": 400}
 _FEDAVG = {"baseline": "fedavg(clients=10)", "baseline_lr_factors": 1}
-ROWS: dict[str, dict[str, Any]] = {
-    "models-100": _DEVICES | {"mode": "models", "seconds": 70.0, "quiet_s": 28.0},
-    "modest-100": _PLANNED | {"mode": "modest", "nodes": 100},
-    "models-batchnorm": _NORM | {"mode": "models"},
-    "modest-batchnorm": _NORM | {"mode": "modest"},
-    "modest-300": _PLANNED | {"mode": "modest", "nodes": 300},
-    "fedavg-300": _PLANNED | _FEDAVG | {"nodes": 300},
-    "modest-1000": _PLANNED | {"mode": "modest", "nodes": 1000},
-    "fedavg-1000": _PLANNED | _FEDAVG | {"nodes": 1000},
+_MODELS = {"mode": "models"}
+_MODEST = {"mode": "modest"}
+# A title, the scenario's keys, and the minutes of a seed.
+ROWS: dict[str, tuple[str, dict[str, Any], float]] = {
+    "models-100": ("`models`, 100 nodes of 60 images", _DEVICES | _MODELS, 1),
+    "modest-100": ("`modest`, 100 nodes", _PLANNED | _MODEST | {"nodes": 100}, 0.5),
+    "modest-300": ("`modest`, 300 nodes", _PLANNED | _MODEST | {"nodes": 300}, 1.5),
+    "modest-1000": ("`modest`, 1,000 nodes", _PLANNED | _MODEST | {"nodes": 1000}, 8),
+    "fedavg-300": ("FedAvg, 10 of 300 nodes, untuned", _PLANNED | _FEDAVG | {"nodes": 300}, 0.3),
+    "models-batchnorm": ("`models`, 8 nodes with BatchNorm", _NORM | _MODELS, 0.3),
+    "modest-batchnorm": ("`modest`, 8 nodes with BatchNorm", _NORM | _MODEST, 0.3),
 }
 
 
@@ -80,47 +78,36 @@ def figures(run: Result) -> Record:
     """Return the accuracies at the end in percent, the distinct models, and the traffic."""
     end = run.series[-1]
     return {
-        "mean": 100 * end.accuracy_mean,
-        "worst": 100 * end.accuracy_min,
+        "mean": round(100 * end.accuracy_mean, 2),
+        "worst": round(100 * end.accuracy_min, 2),
         "models": len(set(run.weights.values())),
-        "sent_mb": end.bytes / run.scenario.nodes / 1e6,
+        "sent_mb": round(end.bytes / run.scenario.nodes / 1e6, 3),
     }
 
 
 def measure(row: str, seed: int) -> Record:
     """Run one of `ROWS`."""
-    keys = {"seconds": 600.0, "evaluate_s": 1e6, "seed": seed} | ROWS[row]
+    keys = {"seconds": 600.0, "evaluate_s": 1e6, "seed": seed} | ROWS[row][1]
     (run,) = simulate(keys.pop("task"), **keys).values()
     return figures(run)
 
 
-def measure_rule(rule: str, attack: str, seed: int) -> Record:
-    """Run the scenario `attacks`, followed by the last merges."""
-    keys = {"merge": rule, "attack": attack, "seconds": 17.0, "quiet_s": 6.0, "evaluate_s": 1e6}
-    (run,) = simulate(scenario="attacks", seed=seed, **keys).values()
-    return figures(run)
+MEASUREMENTS = [
+    Measurement(
+        name=f"whole_models/{name}",
+        run=partial(measure, name),
+        seeds=(1,) if keys["nodes"] > 300 else (1, 2, 3),
+        minutes=minutes,
+    )
+    for name, (_, keys, minutes) in ROWS.items()
+]
 
 
-def main() -> None:
-    """Run the command line."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks whole_models", description=__doc__)
-    parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS)[:-2])
-    parser.add_argument("--rules", nargs="*", choices=RULES)
-    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
-    options = parser.parse_args()
-    rows = []
-    if options.rules is not None:
-        header = ["worst node, %", *(attack or "no attack" for attack in ATTACKS)]
-        for rule in options.rules or RULES:
-            cases = [[measure_rule(rule, each, seed) for seed in options.seeds] for each in ATTACKS]
-            rows.append([rule, *(cell(runs, "worst") for runs in cases)])
-    else:
-        header = ["row", "mean, %", "worst node, %", "distinct models", "MB sent by each node"]
-        for row in options.rows:
-            runs = [measure(row, seed) for seed in options.seeds]
-            rows.append([row, *(cell(runs, name) for name in runs[0])])
-    print(markdown(header, rows))
-
-
-if __name__ == "__main__":
-    main()
+def table(results: Mapping[str, Runs]) -> str:
+    """Return a line for each row."""
+    rows = [
+        [ROWS[name][0], *(cell(runs, figure) for figure in ("mean", "worst", "models", "sent_mb"))]
+        for name, runs in results.items()
+    ]
+    header = ["swarm", "mean, %", "worst node, %", "distinct models", "MB sent by each node"]
+    return markdown(header, rows)

@@ -1,7 +1,5 @@
-"""Which model do real daemons and devices end with after stalls, kills, and idle times?
+"""Runs real devices through a drift and a kill, or counts the disk writes of real daemons.
 
-    python -m benchmarks faults devices [--seeds 1 2 3]       about seven minutes per seed
-    python -m benchmarks faults daemons [--minutes 120]
     python -m benchmarks faults streams --minutes 30
     python -m benchmarks faults writes --minutes 60
 
@@ -18,7 +16,7 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.faults import daemons, devices, streams, writes
+from benchmarks.faults import streams, writes
 
 
 def main() -> int:
@@ -28,22 +26,18 @@ def main() -> int:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("members", choices=["devices", "daemons", "streams", "writes"])
+    parser.add_argument("members", choices=["streams", "writes"])
     parser.add_argument("--seeds", type=int, nargs="+", default=[1])
-    parser.add_argument("--minutes", type=float, default=120.0, help="not for devices")
+    parser.add_argument("--minutes", type=float, default=30.0)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     has_missed = False
     for seed in arguments.seeds:
         with tempfile.TemporaryDirectory() as name:
-            if arguments.members == "daemons":
-                figures = daemons.measure(Path(name), seed, seconds=60 * arguments.minutes)
-            elif arguments.members == "streams":
+            if arguments.members == "streams":
                 figures = streams.measure(Path(name), seed, seconds=60 * arguments.minutes)
-            elif arguments.members == "writes":
-                figures = writes.measure(Path(name), seconds=60 * arguments.minutes)
             else:
-                figures = devices.measure(Path(name), seed)
+                figures = writes.measure(Path(name), seconds=60 * arguments.minutes)
         print(json.dumps({"seed": seed, **figures}), flush=True)
         has_missed |= bool(figures["missed"])
     return int(has_missed)

@@ -21,8 +21,7 @@ from torch import Tensor
 from benchmarks.common.processes import LOOPBACK
 from benchmarks.common.records import Record
 from benchmarks.faults import workload
-from benchmarks.faults.devices import CORE_SHARE_MAX, LOSS_MAX, make_task
-from p2pnode import BackgroundNode, Config
+from p2pnode import BackgroundNode, Config, SampleBuffer, Shard, Task
 
 CLASSES = {"ann": (0, 1, 2, 3, 4, 5), "bob": (1, 2, 3, 4, 5, 6), "cy": (0, 1, 2, 6, 7, 8, 9)}
 SAMPLES_PER_S = 5
@@ -34,6 +33,17 @@ ARRIVAL = 0.4
 KILL = 0.7
 RESTART = 0.75
 SETTLED = 0.65
+CAPACITY = 3000
+# The targets.
+LOSS_MAX = 3.0  # Points.
+CORE_SHARE_MAX = 0.1
+
+
+def make_task(shard: Shard) -> Task:
+    samples = SampleBuffer(inputs=[0.0] * workload.PIXELS, target=0, capacity=CAPACITY)
+    loss = torch.nn.functional.cross_entropy
+    optimizer = partial(torch.optim.Adam, lr=workload.LEARNING_RATE)
+    return Task(workload.make_model(), samples.train, samples.test, loss, optimizer)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +129,7 @@ def _summarize(path: Path, seconds: float) -> Record:
 
 def _device(directory: Path, name: str, *invitations: str) -> BackgroundNode:
     config = Config(data_dir=directory / name, name=name, join=invitations, threads=1, **LOOPBACK)  # type: ignore[arg-type]
-    return BackgroundNode(config, partial(make_task, step_s=0.0))
+    return BackgroundNode(config, make_task)
 
 
 def _run_device(

@@ -6,20 +6,25 @@ kernel has written it. Linux counts those bytes as written, and again as cancele
 
 from __future__ import annotations
 
+import signal
+import subprocess
+import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import nn
 
-from benchmarks.common.processes import process_tree
+from benchmarks.common.processes import process_tree, signal_tree
 from benchmarks.common.records import Record
-from benchmarks.faults.daemons import Daemon
-from p2pnode import Shard, Task
+from p2pnode import P2PNodeError, Shard, Task
+from p2pnode.config.loading import child_environment
+from p2pnode.monitoring.client import ask
 
-TASK = f"{__name__}:make_task"
+ANSWER_S_MAX = 300.0
 WRITTEN_GB_PER_HOUR_MAX = 1.5
 
 
@@ -36,14 +41,45 @@ def make_task(shard: Shard, number: int) -> Task:
     )
 
 
+class Daemon:
+    """One member, which never rests."""
+
+    def __init__(self, directory: Path, number: int, *options: str) -> None:
+        self._directory = directory / str(number)
+        self._log = directory / f"{number}.log"
+        command = [
+            *(sys.executable, "-m", "p2pnode", "run", "--data-dir", str(self._directory)),
+            *("--task", f"{__name__}:make_task(number={number})", *options),
+            *("--listen", "/ip4/127.0.0.1/tcp/0", "--set", "on_plateau=continue"),
+            *("--set", "mdns=false", "--set", "upnp=false", "--set", "threads=1"),
+        ]
+        with self._log.open("a") as log:
+            self._process = subprocess.Popen(
+                command, stdout=log, stderr=log, env=child_environment()
+            )
+        self.pid = self._process.pid
+
+    def kill(self) -> None:
+        signal_tree(self.pid, signal.SIGKILL)
+        self._process.wait()
+
+    def request(self, **request: str) -> dict[str, Any]:
+        """Return the daemon's answer, as soon as it has started."""
+        deadline = time.monotonic() + ANSWER_S_MAX
+        while self._process.poll() is None and time.monotonic() < deadline:
+            with suppress(P2PNodeError, OSError):
+                return ask(self._directory, request)
+            time.sleep(1)
+        raise RuntimeError(f"a daemon does not answer:\n{self._log.read_text('utf-8')[-2000:]}")
+
+
 def measure(directory: Path, *, seconds: float) -> Record:
     """Return the figures of the member that writes more, including its start."""
-    options = ("--set", "on_plateau=continue")
     with ExitStack() as stack:
-        members = [Daemon(directory, 0, None, task=TASK, options=options)]
+        members = [Daemon(directory, 0)]
         stack.callback(members[0].kill)
         invitation = members[0].request(do="invite")["invitation"]
-        members.append(Daemon(directory, 1, invitation, task=TASK, options=options))
+        members.append(Daemon(directory, 1, "--join", invitation))
         stack.callback(members[1].kill)
         time.sleep(seconds)
         written, canceled = max(_read_writes_gb(member.pid) for member in members)

@@ -7,13 +7,15 @@ server, and four clients with p2pnode's shards and loss, which all probe the sam
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 
 import torch
 from torch import Tensor, nn
 
-from benchmarks.scalars import reviews
+from benchmarks.common.jobs import Measurement
+from benchmarks.common.records import Record, Runs, cell, markdown
+from benchmarks.scalars import reviews, swarms
 from p2pnode import Shard, Task
 from p2pnode.tasks.balanced import training_without_gradients
 from p2pnode.tasks.evaluation import trained_parameters
@@ -116,3 +118,18 @@ def tune(method: str) -> dict[float, float]:
         while score(rate * factor) > score(rate):
             rate *= factor
     return tried
+
+
+def measure(seed: int) -> Record:
+    """Return each method's accuracy. p2pnode also takes about 500 passes to calibrate."""
+    own = {"p2pnode, 4 nodes": swarms.measure("four", seed, steps=STEPS)["agreed"]}
+    return own | {name: round(accuracy(name, rate, seed), 2) for name, (_, rate) in METHODS.items()}
+
+
+MEASUREMENTS = [Measurement(name="scalars_rivals/all", run=measure, seeds=swarms.SEEDS, minutes=4)]
+
+
+def table(results: Mapping[str, Runs]) -> str:
+    """Return a line for each method."""
+    runs = results["all"]
+    return markdown(["method", "accuracy, %"], [[name, cell(runs, name)] for name in runs[0]])

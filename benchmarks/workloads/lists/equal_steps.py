@@ -27,7 +27,7 @@ from benchmarks.workloads.workload import (
 from p2pnode.tasks.images import lenet
 
 SEEDS = (31, 32, 33)
-RELEASED = "three-epochs"  # More would not fit into the six hours of a release.
+RELEASED = "three-epochs"  # More would not fit into a release.
 RATE_FACTOR = 3
 
 _minilm = epochs.WORKLOADS["minilm"]

@@ -1,1 +1,0 @@
-"""Measures the simulator. Run `python -m benchmarks simulator --help`."""

@@ -1,1 +1,0 @@
-"""Measures the CPU time and the throughput of transfers."""
