@@ -43,6 +43,14 @@ def fixed_scenario(seed: int, changes: Sequence[str] = ()) -> ChaosScenario:
     return build_with_chaos(merged(read_file(str(SWARM)).values, parse_changes(changes, seed)))
 
 
+def _survivors(values: Values) -> int:
+    """Return the least number of honest members that never vanish."""
+    nodes: int = values["nodes"]
+    malicious: int = values.get("garblers", 0) + values.get("equivocators", 0)
+    gone: int = round(values.get("gone", 0) * nodes)
+    return max(1, nodes - malicious - gone)
+
+
 def drawn_changes(seed: int, changes: Sequence[str] = (), *, plans: bool = False) -> list[str]:
     """Return the faults that a seed draws, followed by `changes`, which override them.
 
@@ -56,6 +64,8 @@ def drawn_changes(seed: int, changes: Sequence[str] = (), *, plans: bool = False
     may_draw_plans = drawn["mode"] == "sparse" and not overrides.keys() & TIMES
     if plans or (may_draw_plans and draws_plans(seed)):
         drawn |= draw_plans(seed, faults_s=values["seconds"] - values["heal_s"])
+        # A member is right to wait for ever for a quorum that is gone for good.
+        drawn["min_members"] = min(drawn["min_members"], _survivors(values | drawn | overrides))
     if "seconds" in overrides or "heal_s" in overrides:  # The two are drawn together or not at all.
         drawn.pop("seconds", None)
         drawn.pop("heal_s", None)
