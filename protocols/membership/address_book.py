@@ -62,7 +62,7 @@ class AddressBook:
         self._barred = barred
         self.passive: dict[PeerId, Contact] = {}
         self.seeds: dict[PeerId, Contact] = {}
-        # Seeds that were never dialed, or whose last dial failed.
+        # Seeds that were never dialed, whose last dial failed, or that have left.
         self._unanswered_seeds: dict[PeerId, None] = {}
         # Each contact and when it was lost, in the order in which they will be redialed.
         self.lost: dict[PeerId, tuple[Contact, float]] = {}
@@ -152,6 +152,15 @@ class AddressBook:
         self.keep(contact, now)
         if self._is_usable(contact):
             self._add_lost(contact, now)
+
+    def on_left(self, peer: PeerId) -> None:
+        """Forget a peer that has said goodbye, but go on dialing it if it is a seed.
+
+        A seed may come back without its contacts. Others would then gather around it, and stay
+        apart from its former peers for good.
+        """
+        self.forget(peer)
+        self.on_dial_failed(peer)
 
     def forget(self, peer: PeerId) -> None:
         """Remove a peer from the passive view and the lost peers."""

@@ -299,7 +299,7 @@ class Membership:
             case CloseReason.OTHER_SWARM | CloseReason.OTHER_SCHEMA | CloseReason.OTHER_VERSION:
                 self.give_up(link.peer, turn.now, refused=True)
             case CloseReason.LEAVING:
-                self.address_book.forget(link.peer)
+                self.address_book.on_left(link.peer)
                 self.dialer.failed(link.peer, turn.now)
                 self._reset_fill_backoff(turn.now)
             case CloseReason.VIEW_FULL | CloseReason.IDLE:

@@ -23,7 +23,7 @@ from p2pnode.protocols.membership.failure_detector import (
     SUSPECT_S,
 )
 from p2pnode.protocols.membership.handshake import REFUSALS
-from p2pnode.protocols.membership.hyparview import ASK_S, SHUFFLE_GAP_S
+from p2pnode.protocols.membership.hyparview import ASK_S, REACH_S, SHUFFLE_GAP_S
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP
 from p2pnode.protocols.wire.messages import (
     Bye,
@@ -356,6 +356,22 @@ def test_backoff_grows_unless_the_node_is_alone() -> None:
             assert patient >= LAPTOP.redial_s_max / 2
     dialer.refused(peer, now)
     assert dialer.next_at(peer, alone=True) == now + LAPTOP.refused_s, "no use even then"
+
+
+def test_a_seed_that_has_left_is_redialed_although_enough_peers_remain() -> None:
+    """It may come back without its contacts, and the swarm would stay split."""
+    bench = Bench()
+    bench.befriend(1, 2, 3, 4, 5)
+    bench.do(ev.Join((address(1),)))
+    for number in (1, 2):
+        bench.say(number, Bye(CloseReason.LEAVING, "so long"))
+        bench.down(number)
+    for _ in range(int(2 * REACH_S)):
+        for number in (3, 4, 5):
+            bench.say(number, Ping(1))
+        bench.wait(1)
+    assert len(bench.active) == 3
+    assert {dial.peer for dial in dials(bench.all)} == {identity(1).peer}
 
 
 def test_seeds_are_redialed_indefinitely() -> None:
