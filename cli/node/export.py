@@ -115,7 +115,7 @@ def export(
             "aggregators, and does not prove who has contributed"
         )
     result["checksum"] = checksum_tensors(path)[:CHECKSUM_DIGITS]
-    notes.append(f"members with the same model get the same checksum: {result['checksum']}")
+    notes.append(f"checksum of the weights, to compare with other members: {result['checksum']}")
     if is_adapter and path.name == PEFT_WEIGHTS:
         shutil.copyfile(run.directory / ADAPTER_FILE, path.with_name(ADAPTER_FILE))
         rename(path, PEFT_ADAPTER_NAME, rb"\1")

@@ -194,7 +194,7 @@ def _format_model(status: NodeStatus) -> str:
     if status.test_loss is not None:
         loss = f"loss {number(status.test_loss)}"
         if not status.is_custom_loop and status.start_loss not in (None, status.test_loss):
-            loss += f" (first evaluation: {number(status.start_loss)})"
+            loss += f" (at this start: {number(status.start_loss)})"
         parts.append(loss)
     if not parts:
         return describe_metrics(status.reported_metrics) or _explain_missing_score(status)

@@ -15,7 +15,7 @@ from p2pnode.config.config import command
 from p2pnode.errors import ControlError, ErrorCode, NotRunning, with_hints
 from p2pnode.status.node import NodeStatus
 from p2pnode.status.serialization import from_json
-from p2pnode.storage.directory import SOCKET_FILE, socket_address, suggest_start
+from p2pnode.storage.directory import KEY_FILE, SOCKET_FILE, socket_address, suggest_start
 from p2pnode.storage.durable import is_full
 from p2pnode.storage.lock import lock_holder, unreleased_elsewhere
 
@@ -84,7 +84,9 @@ def _explain_no_answer(directory: Path) -> str:
             f"{command('run', directory)}",
         )
     # `train` keeps its node within the model's directory. The tutorial uses NAME-node.
-    for nearby in (directory / "node", *map(Path, sorted(glob("*/node") + glob("*node")))):
+    guesses = [directory / "node", *map(Path, sorted(glob("*/node") + glob("*node")))]
+    is_data_directory = (directory / KEY_FILE).exists()  # Then the user has meant no other.
+    for nearby in [] if is_data_directory else guesses:
         if lock_holder(nearby) is not None:
             option = f"--data-dir {shlex.quote(str(nearby))}"
             return with_hints(

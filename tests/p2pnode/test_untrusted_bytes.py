@@ -220,6 +220,21 @@ async def test_inbound_handshakes_are_cheap(node: Node, caplog: pytest.LogCaptur
     assert 'reason="bad handshake: its key isn\'t an Ed25519 key"' in caplog.text
 
 
+async def test_a_dialer_that_resets_its_connection_is_no_fault(
+    node: Node, caplog: pytest.LogCaptureFixture
+) -> None:
+    def reset() -> None:
+        stranger = Stranger(port(node))
+        with stranger.socket:
+            stranger.choose("/noise")
+            stranger.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+    await asyncio.to_thread(reset)
+    await cost(node, lambda _: None, partial(secured, HANDSHAKES["RSA within the limit"]))
+    await until(lambda: "bad handshake" in caplog.text, "the fault of the second dialer")
+    assert "reset" not in "".join(caplog.messages)
+
+
 @contextmanager
 def impostor(payload: Callable[[bytes], bytes]) -> Iterator[str]:
     """Start a server that answers each dial with this handshake, and return its address."""

@@ -328,8 +328,9 @@ class SafeSwarm(Swarm):
         try:
             muxed = await super().upgrade_inbound_raw_conn(raw_conn, maddr)
         except Exception as error:
-            # A dialer that expected another peer closes the connection. That is not a fault.
-            was_closed = isinstance(causes(error)[-1], IncompleteReadError)
+            # A dialer closes the connection if it expected another peer, or if another of its
+            # addresses has won. With unread data, that is a reset. Neither is a fault.
+            was_closed = isinstance(causes(error)[-1], IncompleteReadError | ConnectionError)
             if inbound is not None and not was_closed:
                 cause = root_cause(error)
                 reason = str(cause) or type(cause).__name__  # The fault log quotes it.
