@@ -49,7 +49,7 @@ def _pixel_sequences(seed: int) -> Sites:
     images = IID(seed, sizes=[1000] * 4)
     sequences = []
     for pixels, _ in [*images.training, images.test]:
-        middle = pixels.flatten(1)[:, 3 * ROW_PIXELS : 5 * ROW_PIXELS + 1]
+        middle = pixels.flatten(1)[:, 3 * ROW_PIXELS : 5 * ROW_PIXELS + 1].contiguous()
         shades = torch.bucketize(middle, torch.linspace(pixels.min(), pixels.max(), SHADES))
         sequences.append((shades[:, :-1], shades[:, 1:]))
     return Sites(training=sequences[:-1], test=sequences[-1])

@@ -52,8 +52,10 @@ def test_a_short_run_makes_up_for_a_member_that_misses_its_first_third(seed: int
     assert members.Trial(members_plan.draw(seed)).run().failures == {}
 
 
-@pytest.mark.xfail(strict=True, reason="see Limitations in docs/design/core.md")
-@pytest.mark.parametrize("seed", [9204, 9246, 9264])
+LATE = pytest.mark.xfail(strict=True, reason="see Limitations in docs/design/core.md")
+
+
+@pytest.mark.parametrize("seed", [pytest.param(9204, marks=LATE), 9246, 9264])
 def test_a_saturated_link_catches_up_and_publishes_in_time(seed: int) -> None:
     assert Trial(draw(seed)).run().failures == {}
 

@@ -35,6 +35,7 @@ PAUSES_S = (1, 2, 5, 10, 20, 30, 45, 60) if IS_LONG_FORM else (2, 2)
 STARTUP_S = 3.0  # The latest signal that is meant to hit a start.
 STOP_S_MAX = 5.0
 EXTRA_FILES_MAX = 4  # A link that is being renewed, or a control request.
+EXTRA_THREADS_MAX = 2  # A pool adds a thread when two of its jobs first overlap, and keeps it.
 MIB = 1 << 20
 WRITES = (
     (CREATE, ".tmp"),
@@ -289,7 +290,8 @@ def test_resource_usage_stays_level(swarm: Swarm) -> None:
         first = usages[:30]
         last = usages[-30:]
         assert min(use.files for use in last) <= min(use.files for use in first) + EXTRA_FILES_MAX
-        assert min(use.threads for use in last) <= min(use.threads for use in first)
+        threads_max = min(use.threads for use in first) + EXTRA_THREADS_MAX
+        assert min(use.threads for use in last) <= threads_max
         memory = median_high(use.memory for use in first)
         assert median_high(use.memory for use in last) <= memory + growth_max
     swarm.check_logs()

@@ -27,11 +27,14 @@ FIRST_CLASS_BIAS = -10
 
 
 def make_swarm(
-    schedule: Callable[[int], float] | None = None, *, ledger_bytes_max: int = 1 << 14
+    schedule: Callable[[int], float] | None = None,
+    *,
+    ledger_bytes_max: int = 1 << 14,
+    other_schedule: Callable[[int], float] | None = None,
 ) -> Swarm:
     def make_task(number: int) -> Task:
         if number == OTHER:
-            return classes(0, 2)
+            return dataclasses.replace(classes(0, 2), schedule=other_schedule)
         return dataclasses.replace(digits(Shard(number, 3, 0, None)), schedule=schedule)
 
     limits = dataclasses.replace(LIMITS, ledger_bytes_max=ledger_bytes_max)
@@ -128,7 +131,7 @@ def test_paused_member_adopts_a_worse_checkpoint_and_serves_its_better_model() -
 
 def meet_laptop(reason: ev.PauseReason) -> tuple[Swarm, float, list[float]]:
     """Return the swarm, and the first member's accuracy before and while the laptop trains."""
-    swarm = make_swarm()
+    swarm = make_swarm(other_schedule=lambda _: 4.0)  # At the same rate, it costs only six points.
     swarm.start(0, 1)
     swarm.run_rounds(20)
     for number in (0, 1):

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from unittest.mock import patch
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -113,12 +114,15 @@ def test_shared_model_with_batch_norm_matches_training_alone(tmp_path: Path) -> 
     (tmp_path / "alone").mkdir()
     alone = TaskSession(TrainerSettings(BATCH_NORM, shard_count=2, init_seed=7), tmp_path / "alone")
     entry = 0
-    for steps in (60, 150):
+    ratios = []
+    for steps in range(30, 301, 30):  # A single loss varies by a third.
         while a.local.steps < steps:
             take((a, b), (made(a, entry, 1), made(b, entry, 1)))
             entry += a.learner.model.code.slices
         alone.train(steps - alone.local.steps)
-        assert a.evaluate().test_loss < alone.evaluate().test_loss
+        ratios.append(a.evaluate().test_loss / alone.evaluate().test_loss)
+    assert max(ratios[:2]) < 1
+    assert np.mean(ratios[2:]) < 0.9
 
 
 def save_sum(session: TaskSession, entries: EntryRange, count: int) -> Digest:
