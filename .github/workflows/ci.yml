@@ -41,8 +41,9 @@ jobs:
           .venv/bin/pip install -c constraints.txt uv
           .venv/bin/uv pip install -c constraints.txt --torch-backend cpu torch
 
+      # Network namespaces need root.
       - if: env.IS_FULL == 'false'
-        run: .ci/run
+        run: sudo env "PATH=$PATH" .ci/run
         timeout-minutes: 45
 
       - if: inputs.suite == '--third-party'
