@@ -104,7 +104,9 @@ class Ending:
 
         def is_delivered() -> bool:
             progress = self._node.read_progress()
-            if progress is not None and _departure(progress).is_delivered:
+            if progress is None:
+                return True  # The node is silent, and has had all of the time for delivery.
+            if _departure(progress).is_delivered:
                 return True
             if is_late := time.monotonic() >= deadline:
                 notify("some peers lack this loop's last updates; they get them at its next start")
@@ -159,7 +161,7 @@ class Ending:
 
     def _read_members(self) -> tuple[MemberProgress, ...]:
         """A busy node answers late. Without its answer, this member would seem to be alone."""
-        deadline = time.monotonic() + self._stall_s_max
+        deadline = time.monotonic() + STALL_S_MAX
         progress: SwarmProgress | None = None
 
         def has_answered() -> bool:
