@@ -165,16 +165,16 @@ class SimulatedNode:
         self._schedule_tick()
 
     @property
-    def is_frozen(self) -> bool:
+    def is_suspended(self) -> bool:
         """True while the process is paused."""
         return self._deferred_events is not None
 
-    def freeze(self) -> None:
-        """Pause the process. Events are queued until `thaw`."""
+    def suspend(self) -> None:
+        """Pause the process. Events are queued until `resume`."""
         if self._deferred_events is None:
             self._deferred_events = []
 
-    def thaw(self) -> None:
+    def resume(self) -> None:
         """Resume the process, and handle the queued events."""
         events = self._deferred_events or []
         self._deferred_events = None
@@ -194,7 +194,7 @@ class SimulatedNode:
             return  # Superseded by an earlier timer.
         self._next_tick_at = math.inf
         if self._deferred_events is not None:
-            return  # `thaw` schedules the next tick
+            return  # `resume` schedules the next tick
         if self.core.deadline > now:
             self._schedule_tick()
             return
@@ -372,7 +372,7 @@ class SimulatedNode:
 
     def leave(self) -> None:
         """Begin a graceful shutdown."""
-        if self.ledger_jobs is not None and not self.is_frozen:
+        if self.ledger_jobs is not None and not self.is_suspended:
             self._save_sum_now()
         self.handle(Leave())
 

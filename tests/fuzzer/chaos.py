@@ -52,7 +52,7 @@ class ChaosKeys:
     bandwidth_low: float = number(
         1.0, "Every 10 s, each uplink is scaled by a factor from this to 1.", low=0.0001, high=1
     )
-    pause_per_minute: float = number(0.0, "How often each node's process is frozen.")
+    pause_per_minute: float = number(0.0, "How often each node's process is suspended.")
     pause_s: float = number(5.0, "For how long, on average.")
     crash_per_minute: float = number(0.0, "How often each node loses power during writes.")
     crash_s: float = number(5.0, "For how long, on average.", low=0.001)
@@ -298,8 +298,8 @@ class Chaos:
 
     def _pause(self, index: int, until: float) -> None:
         node = self._swarm.nodes[index]
-        node.freeze()
-        self._world.at(until, node.thaw)
+        node.suspend()
+        self._world.at(until, node.resume)
 
     def _crash(self, index: int, until: float) -> None:
         torn = self._crashes.random() < self._scenario.torn_share

@@ -186,7 +186,7 @@ class CheckedSimulation(Simulation, Observer[SimulatedNode]):
             self.checks.check_table(node.index, "links", self.network.links_of(node), links_max)
             if ledger := status.of(LedgerStatus):
                 ledgers.add(ledger.ledger)
-                self._publishing.sample(node.index, status, now, is_frozen=node.is_frozen)
+                self._publishing.sample(node.index, status, now, is_suspended=node.is_suspended)
         if now >= swarm.quiet_at and self._settled_s is None and len(ledgers) == 1:
             self._settled_s = now - swarm.quiet_at
         is_late = now > scenario.seconds - scenario.heal_s / SPREAD_SHARE

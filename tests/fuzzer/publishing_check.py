@@ -6,7 +6,7 @@ that was under way, the round that produces the entries, and the wait for a batc
 
 The clock restarts whenever a node is unable to publish, or a rule without a time limit applies:
 
-* Its process is frozen, or its training is paused or has diverged.
+* Its process is suspended, or its training is paused or has diverged.
 * The bandwidth or an outage holds it back.
 * In a planned run, it waits for other members, as it also does after a start, or has finished.
 * It has just joined, and is receiving a checkpoint.
@@ -78,13 +78,13 @@ class PublishingCheck:
         progress.current_round_s = 0.0
         progress.can_produce = math.isfinite(result.loss)
 
-    def sample(self, node: int, status: CoreStatus, now: float, *, is_frozen: bool) -> None:
+    def sample(self, node: int, status: CoreStatus, now: float, *, is_suspended: bool) -> None:
         """Check an honest node. This must be called every `CHECK_S`."""
         ledger = status.of(LedgerStatus)
         assert ledger is not None, "only the ledger modes publish entries"
         progress = self._nodes[node]
         published = progress.produced - ledger.unpublished
-        is_unable = is_frozen or ledger.paused or not progress.can_produce
+        is_unable = is_suspended or ledger.paused or not progress.can_produce
         is_excused = _is_excused(ledger, status)
         if published > progress.published or is_unable or is_excused:
             progress.silent_since = now

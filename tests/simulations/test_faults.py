@@ -251,10 +251,10 @@ def test_paused_node_handles_queued_events_on_resume() -> None:
     simulation.world.run(6.0)
     node = simulation.nodes[3]
     before = simulation.nodes[3].core.status(6.0)
-    node.freeze()
+    node.suspend()
     simulation.world.run(9.0)
     assert node.core.status(9.0).steps == before.steps
-    node.thaw()
+    node.resume()
     result = simulation.run()
     assert result.ok, result.failures
     assert node.core.status(20.0).steps > before.steps
