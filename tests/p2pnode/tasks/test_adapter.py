@@ -279,7 +279,7 @@ def test_balanced_cross_entropy_works_in_forward_passes(tmp_path: Path) -> None:
     accuracies = []
     for is_balanced in (False, True):
         node = session(tmp_path / str(is_balanced), task=f"{__name__}:skewed({is_balanced=})")
-        node.answer(TakeSteps(0, 300))
+        node.answer(TakeSteps(0, 900))  # The first 200 only warm up.
         accuracies.append(node.evaluate().test_metric or 0)
     assert accuracies[1] > accuracies[0] + 0.05
 
