@@ -17,7 +17,7 @@ from benchmarks.common.simulation import simulate
 from p2pnode.protocols.merging import RULES
 
 CONTROL = "no attack"
-MODEL_ATTACKS = ("flip10", "noise", "alie", "ipm", "adaptive", "labelflip", "ages+samples")
+MODEL_ATTACKS = ("flip10", "scale3", "alie", "ipm", "adaptive", "labelflip", "ages+samples")
 RULE_ATTACKS = ("flip10", "alie")
 _KEYS = {"seconds": 17.0, "quiet_s": 6.0, "evaluate_s": 1e6}
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any, Protocol
 
 from torch import Tensor
@@ -105,6 +106,8 @@ class ModelsLearner(Learner):
         if host.is_private and isinstance(rule, Adaptive):
             # Once the budget is spent, the adaptive rule would keep the model's old scale forever.
             self._repeated_rule = rule_named("Mean")
+        elif isinstance(self._rule, Adaptive):
+            self._repeated_rule = replace(self._rule, is_settling=True)
         self.merger = Merger(
             self._rule,
             schema,

@@ -87,6 +87,9 @@ OPPOSED_AGREEMENT = -0.5  # Unrelated models with tiny layers reach -0.3.
 # share. Measured where training has least time to keep up, with a merge after every step.
 STEP = 1.5
 AGREEING_RULE = VarianceCorrected("median", vectors=False)
+# Members weigh each other differently, so each may have the majority in its own median. Without
+# steps, they would then keep their scales for ever. So all but negligible models vote equally.
+SETTLING_RULE = VarianceCorrected("median", vectors=False, vote_max=0.02)
 # If the local model and those that agree with it have a smaller share than this, steps are longer,
 # because there is less to lose. A newcomer with almost no share goes all the way at once.
 KEPT_SHARE = 0.25
@@ -103,10 +106,12 @@ class Adaptive:
     Attributes:
         aligning: Whether hidden units may be permuted; see `merger.without_alignment`.
         is_invariant: Asked before any units are matched; see `merger.adapt_rule`.
+        is_settling: True if no step was taken since the last merge.
     """
 
     aligning: bool = True
     is_invariant: Callable[[], bool] = assume_invariant
+    is_settling: bool = False
     name = "Adaptive"
 
     def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
@@ -197,11 +202,11 @@ class Adaptive:
         if len(far) == len(received) and not received_agree:
             return AGREEING_RULE.merge(schema, local, local_weight, received)
         pairs = [(weight, model) for (weight, _), model in zip(received, models, strict=True)]
-        merged = (
-            _approach(schema, local, local_weight, pairs, far)
-            if far
-            else AGREEING_RULE.merge(schema, local, local_weight, pairs)
-        )
+        if far:
+            merged = _approach(schema, local, local_weight, pairs, far)
+        else:
+            rule = SETTLING_RULE if self.is_settling else AGREEING_RULE
+            merged = rule.merge(schema, local, local_weight, pairs)
         return merged if chain is None else _in_canonical_order(chain, merged, orders)
 
 

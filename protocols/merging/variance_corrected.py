@@ -55,18 +55,21 @@ class VarianceCorrected:
         vectors: Whether to stretch vectors as well as matrices. Output biases that were learned on
             skewed data should cancel, and with so few values, one model can dominate the variance:
             an attacker's bias once stretched an honest node's by a factor of 14.
+        vote_max: No model counts with a larger share than this in the median.
     """
 
     name = "VarianceCorrected"
     target: Target = "received"
     vectors: bool = True
+    vote_max: float = 1.0
 
     def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
         """See `MergeRule.merge`."""
         weights = [weight for weight, _ in received]
         steps = running_shares(local_weight, weights)
         if self.target == "median":
-            local_share, *received_shares = shares([local_weight, *weights])
+            votes = (min(share, self.vote_max) for share in shares([local_weight, *weights]))
+            local_share, *received_shares = votes
         else:
             local_share = 0.0
             received_shares = list(shares(weights))

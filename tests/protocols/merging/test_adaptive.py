@@ -39,6 +39,19 @@ def merge(schema: Schema, local: Model, *received: Model) -> Model:
     return Adaptive().merge(schema, local, 1, [(1, model) for model in received])
 
 
+def test_members_that_each_weigh_themselves_most_settle_on_one_scale() -> None:
+    first = state_of(mlp(50, 40, 30, 5).double())
+    models: list[Model] = [{name: scale * first[name] for name in first} for scale in (1, 1.3, 1.3)]
+    for _ in range(10):
+        models = [
+            Adaptive(is_settling=True).merge(
+                SCHEMA, own, 3, [(1, other) for other in models if other is not own]
+            )
+            for own in models
+        ]
+    torch.testing.assert_close(models[0], models[1], rtol=0, atol=1e-3)
+
+
 def agreement(schema: Schema, first: Model, other: Model) -> float:
     return float(compare(schema, [sample(schema, first), sample(schema, other)]).agreement[0, 1])
 
