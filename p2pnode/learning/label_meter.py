@@ -11,6 +11,7 @@ import sys
 from collections.abc import Collection
 from contextlib import suppress
 from functools import cache, partial, update_wrapper
+from types import FunctionType
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -157,8 +158,17 @@ class _PortableHook:
     def __getattr__(self, name: str) -> Any:
         return getattr(_hook, name)
 
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """`inspect` finds the source only of what passes for a function."""
+        return FunctionType
+
+    def __deepcopy__(self, memo: object) -> _PortableHook:
+        """A copy of the model can be compiled too. It has no meter, so the hook does nothing."""
+        return self
+
     def __reduce__(self) -> tuple[object, ...]:
-        """A copy or a file of the model gets a built-in that returns None, and needs no p2pnode."""
+        """A file of the model gets a built-in that returns None, and needs no p2pnode."""
         return partial, (sys.audit, "unused hook")
 
 
