@@ -20,6 +20,8 @@ from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import TypeVar
 
+import psutil
+
 from p2pnode.config.rates import Rates
 from p2pnode.network.admission import AdmissionCheck
 from p2pnode.network.limits import TransportLimits
@@ -27,7 +29,7 @@ from p2pnode.network.transport import Transport, TransportEvent
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp, Reachable
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
-from tests.support.waiting import COME_S, NEVER_S
+from tests.support.waiting import COME_S, NEVER_S, wait_for
 
 OWN = os.environ.setdefault("TESTS_OF", str(os.getpid()))
 E = TypeVar("E", PeerUp, PeerDown, DialFailed, Frame, Reachable)
@@ -264,7 +266,9 @@ class Libp2pWorld(World):
         return peer, (address,)
 
     def freeze(self, peer: PeerId) -> None:
-        os.kill(self.processes[peer], signal.SIGSTOP)
+        process = psutil.Process(self.processes[peer])
+        process.suspend()  # Its other threads go on until the main one has had a turn.
+        wait_for(lambda: process.status() == psutil.STATUS_STOPPED, "the peer's stop")
 
     def kill(self, peer: PeerId) -> None:
         os.kill(self.processes.pop(peer), signal.SIGKILL)
