@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -119,17 +120,19 @@ def test_inviter_is_warned_if_a_firewall_drops_packets_to_its_relay(town: Town) 
     assert "--port 443" in str(town.status("alice")["alerts"])
 
 
+def is_wireguard_listening(name: str) -> bool:
+    """Avoids `wg`, which deletes a socket that is not listening yet, and so ends its owner."""
+    with socket.socket(socket.AF_UNIX) as control:
+        return control.connect_ex(f"/var/run/wireguard/{name}.sock") == 0
+
+
 def start_wireguard(stack: ExitStack, place: Place, name: str, address: str, key: Path) -> str:
     """Start a WireGuard interface, and return its public key."""
     # The control socket is named after the interface, and all namespaces share its directory.
-    process = subprocess.Popen(
-        place.inside(["wireguard-go", "--foreground", name]),
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-    )
+    process = subprocess.Popen(place.inside(["wireguard-go", "--foreground", name]))
     stack.callback(process.wait)
     stack.callback(process.terminate)
-    wait_for(lambda: name in place.run("wg", "show", "interfaces").split(), "wireguard-go")
+    wait_for(lambda: is_wireguard_listening(name), "wireguard-go")
     key.write_text(place.run("wg", "genkey"))
     place.run("wg", "set", name, "private-key", str(key), "listen-port", WIREGUARD_PORT)
     place.run("ip", "address", "add", f"{address}/24", "dev", name)
