@@ -1,4 +1,4 @@
-"""Measures all that the README and the benchmarks page show, and writes both.
+"""Measures the results in the benchmarks page, README.md and SECURITY.md, and writes them.
 
     python -m benchmarks release --restart    after the product has changed; up to eight hours
     python -m benchmarks release              continues after an interruption

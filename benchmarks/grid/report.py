@@ -18,9 +18,14 @@ def gain(seeds: Runs, arm: str) -> float:
     return fmean(_points(seed["worst_file"]) - _points(seed[arm]) for seed in seeds)
 
 
+def is_behind(seeds: Runs, arm: str) -> bool:
+    """Return True if an arm leads by more than `MARGIN`."""
+    return gain(seeds, arm) < -MARGIN
+
+
 def is_miss(seeds: Runs) -> bool:
     """Return True if a run is behind an arm that it must never be behind."""
-    return any(gain(seeds, arm) < -MARGIN for arm in PROMISED)
+    return any(is_behind(seeds, arm) for arm in PROMISED)
 
 
 def describe(run: Record) -> str:
@@ -44,7 +49,7 @@ def runs_table(results: Mapping[int, Runs]) -> str:
     rows = []
     for number, seeds in sorted(results.items()):
         scores = [cell(seeds, figure) for figure in ("worst_file", *ARMS)]
-        ahead = [title for arm, title in ARMS.items() if gain(seeds, arm) < -MARGIN]
+        ahead = [title for arm, title in ARMS.items() if is_behind(seeds, arm)]
         warnings = sum(len(seed["warnings"]) for seed in seeds)
         rows.append([str(number), describe(seeds[0]), *scores, ", ".join(ahead), str(warnings)])
     return markdown(["run", "settings", "default", *ARMS.values(), "behind", "warnings"], rows)
@@ -55,7 +60,7 @@ def summary_table(results: Mapping[int, Runs]) -> str:
     rows = []
     for arm, title in ARMS.items():
         gains = {number: gain(seeds, arm) for number, seeds in results.items()}
-        behind = sum(each < -MARGIN for each in gains.values())
+        behind = sum(is_behind(seeds, arm) for seeds in results.values())
         worst = min(gains, key=gains.__getitem__)
         rows.append(
             [

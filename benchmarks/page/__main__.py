@@ -1,4 +1,4 @@
-"""Writes docs/benchmarks.md and the README's results again, without measuring."""
+"""Writes docs/benchmarks.md and the results in README.md and SECURITY.md, without measuring."""
 
 import argparse
 

@@ -10,18 +10,22 @@ from jinja2 import StrictUndefined, Template
 
 from benchmarks import RESULTS, ROOT, BenchmarkError, catalog, claims, methods
 from benchmarks.common.records import Runs, cell
+from benchmarks.grid.report import is_behind
 from benchmarks.rivals import report as rivals
 from benchmarks.store import Store
 
 PAGE = ROOT / "docs" / "benchmarks.md"
 README = ROOT / "README.md"
-BEGIN = "<!-- Generated from benchmarks/page/readme.jinja. -->\n"
+SECURITY = ROOT / "SECURITY.md"
+# The templates that fill a marked part of a file that is otherwise written by hand.
+PARTS = {"modes.jinja": README, "results.jinja": README, "attacks.jinja": SECURITY}
 END = "<!-- End of the generated part. -->\n"
 
 
 def render(store: Store) -> dict[Path, str]:
-    """Return the text of both pages. Raises `BenchmarkError` if the README lacks its markers."""
+    """Return the text of each file. Raises `BenchmarkError` if one lacks its markers."""
     runs = _published_runs(store)
+    grid = catalog.rows_of("grid", runs)
     variables = {
         "latest": store.results[-1] if store.results else None,
         "measured_runs": sum(map(len, runs.values())),
@@ -29,7 +33,9 @@ def render(store: Store) -> dict[Path, str]:
         "images": _images(runs),
         "table": partial(_table, runs),
         "cell": lambda name, *figure: cell(runs[name], *figure),
-        "mean": lambda name, figure: cell(runs[name], figure).partition(" ")[0],
+        "mean": lambda name, *figure: cell(runs[name], *figure).partition(" ")[0],
+        "grid_runs": len(grid),
+        "behind": lambda arm: sum(is_behind(seeds, arm) for seeds in grid.values()),
         "new_data": lambda name: cell([run["new_data"] for run in runs[name]], "worst_file"),
     }
 
@@ -37,18 +43,19 @@ def render(store: Store) -> dict[Path, str]:
         source = Path(__file__).with_name(name).read_text("utf-8")
         return Template(source, undefined=StrictUndefined, trim_blocks=True).render(variables)
 
-    before, _, rest = README.read_text("utf-8").partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not end:
-        raise BenchmarkError("README.md has no place for the results", f"restore {BEGIN + END!r}")
-    return {
-        PAGE: f"{fill('page.jinja')}\n",
-        README: f"{before}{BEGIN}\n{fill('readme.jinja')}\n\n{END}{after}",
-    }
+    texts = {path: path.read_text("utf-8") for path in PARTS.values()}
+    for name, path in PARTS.items():
+        begin = f"<!-- Generated from benchmarks/page/{name}. -->\n"
+        before, _, rest = texts[path].partition(begin)
+        _, end, after = rest.partition(END)
+        if not end:
+            raise BenchmarkError(f"{path.name} has no place for {name}", f"restore {begin + END!r}")
+        texts[path] = f"{before}{begin}\n{fill(name).strip()}\n\n{END}{after}"
+    return {PAGE: f"{fill('page.jinja')}\n", **texts}
 
 
 def write(store: Store) -> None:
-    """Write both pages, and replace all their images."""
+    """Write the files, and replace all their images."""
     for path, text in render(store).items():
         path.write_text(text, "utf-8")
         print(f"wrote {path.relative_to(ROOT)}")

@@ -1,4 +1,4 @@
-"""The README and docs/benchmarks.md show the stored results, and nothing else."""
+"""README.md, SECURITY.md and docs/benchmarks.md show the stored results, and nothing else."""
 
 import re
 from pathlib import Path
@@ -23,7 +23,10 @@ def test_pages_are_current_and_render_without_git(monkeypatch: pytest.MonkeyPatc
 
 def test_without_results_the_pages_have_no_figure_and_name_what_is_missing(tmp_path: Path) -> None:
     pages = rendering.render(Store(tmp_path / "none.jsonl"))
-    assert not re.search(r"\| \d+\.\d \|", pages[rendering.README])
+    for path in rendering.PARTS.values():
+        parts = re.findall(r"<!-- Generated from.*?<!-- End", pages[path], re.DOTALL)
+        assert parts
+        assert not re.search(r"\d\.\d|\d%", "".join(parts))
     for each in catalog.MEASUREMENTS:
         assert (f"`{each.name}`" in pages[rendering.PAGE]) == bool(each.seeds)
 
