@@ -22,8 +22,8 @@ RULE_ATTACKS = ("flip10", "alie")
 _KEYS = {"seconds": 17.0, "quiet_s": 6.0, "evaluate_s": 1e6}
 
 
-def _model_cases(attacks: tuple[str, ...]) -> dict[str, dict[str, Any]]:
-    return {CONTROL: {"attack": ""}} | {attack: {"attack": attack} for attack in attacks}
+def _model_cases(attacks: tuple[str, ...], **keys: Any) -> dict[str, dict[str, Any]]:
+    return {attack or CONTROL: {"attack": attack, **keys} for attack in ("", *attacks)}
 
 
 def _ledger_cases(**keys: Any) -> dict[str, dict[str, Any]]:
@@ -36,7 +36,8 @@ MODES: dict[str, tuple[dict[str, dict[str, Any]], float]] = {
     "sparse": (_ledger_cases(), 0.5),
     "scalars": (_ledger_cases(seconds=76.0), 1),  # Its steps gain less.
     "models": (_model_cases(MODEL_ATTACKS), 1.5),
-    "modest": (_model_cases(MODEL_ATTACKS), 1),
+    # Its rounds take longer. In a few of them, the attackers may never be sampled.
+    "modest": (_model_cases(MODEL_ATTACKS, seconds=46.0), 1),
 }
 
 
