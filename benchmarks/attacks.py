@@ -32,12 +32,13 @@ def _ledger_cases(**keys: Any) -> dict[str, dict[str, Any]]:
 
 
 # The keys of each run, and the minutes of a seed.
-MODES: dict[str, tuple[dict[str, dict[str, Any]], float]] = {
-    "sparse": (_ledger_cases(), 0.5),
-    "scalars": (_ledger_cases(seconds=76.0), 1),  # Its steps gain less.
-    "models": (_model_cases(MODEL_ATTACKS), 1.5),
-    # Its rounds take longer. In a few of them, the attackers may never be sampled.
-    "modest": (_model_cases(MODEL_ATTACKS, seconds=46.0), 1),
+ROWS: dict[str, tuple[dict[str, dict[str, Any]], float]] = {
+    "sparse": (_ledger_cases(mode="sparse"), 0.5),
+    "scalars": (_ledger_cases(mode="scalars", seconds=76.0), 1),  # Its steps gain less.
+    "models": (_model_cases(MODEL_ATTACKS, mode="models"), 1.5),
+    # This is time for about five rounds, in which the attackers may never be sampled.
+    "modest": (_model_cases(MODEL_ATTACKS, mode="modest"), 0.3),
+    "modest-long": (_model_cases(MODEL_ATTACKS, mode="modest", seconds=46.0), 1),
 }
 
 
@@ -52,8 +53,8 @@ def measure(cases: Mapping[str, Mapping[str, Any]], seed: int, **keys: Any) -> R
 
 MEASUREMENTS = [
     *(
-        Measurement(name=f"attacks/{mode}", run=partial(measure, cases, mode=mode), minutes=minutes)
-        for mode, (cases, minutes) in MODES.items()
+        Measurement(name=f"attacks/{name}", run=partial(measure, cases), minutes=minutes)
+        for name, (cases, minutes) in ROWS.items()
     ),
     *(
         Measurement(
