@@ -94,7 +94,7 @@ FORMS = {
     "divided-shared": (Batches.DIVIDED, True),
 }
 # The minutes of the forms that a release measures, relative to those of their workload.
-RELEASED_FORMS = {"own": 1, "repeated": 1, "divided": 2, "repeated-shared", "divided-shared": 3}
+RELEASED_FORMS = {"own": 1, "repeated": 1, "divided": 2, "repeated-shared": 1, "divided-shared": 3}
 
 
 def _in_form(name: str, workload: Workload, form: str) -> Workload:
