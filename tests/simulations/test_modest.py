@@ -48,10 +48,15 @@ def of(**changes: Any) -> Result:
 
 @pytest.mark.long
 def test_swarm_learns_while_most_nodes_are_idle() -> None:
-    scenario = build(DIGITS | {"nodes": 16, "trainers": 4, "seconds": 20, "evaluate_s": 20})
+    """The run has about 30 rounds, because a node keeps its initial model until it is drawn.
+
+    The draw depends on the weights' digest, so it differs between processors despite the seed.
+    """
+    scenario = build(DIGITS | {"nodes": 16, "trainers": 4, "seconds": 60, "evaluate_s": 60})
     simulation = CheckedSimulation(scenario)
     result = simulation.run()
     assert not result.failures
+    assert result.series[-1].accuracy_min > 0.9
     every = parts(simulation)
     rounds = max(status.round for status in every)
     assert max(status.trained for status in every) < rounds, "nobody trains all the time"
