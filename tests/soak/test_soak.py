@@ -20,6 +20,7 @@ from statistics import median_high
 
 import pytest
 
+from p2pnode.ipc.watchdog import UNMEASURED_TIMEOUT_S
 from tests.soak import DURATION_S, IS_LONG_FORM, SEED, TIMEOUT_S, TRIALS, disk, procfs
 from tests.soak.swarm import Member, Swarm, start_swarm
 from tests.soak.watch import ANY_CHANGE, CLOSE_WRITE, CREATE, DELETE, MODIFY, MOVED_TO, Watch
@@ -167,12 +168,17 @@ def test_trainer_is_replaced(swarm: Swarm, fault: signal.Signals) -> None:
         time.sleep(rng.uniform(0, 0.5))
         hangs = member.log.read_text().count(HANG)
         os.kill(trainer["pid"], fault)
-        member.until(lambda status: status["trainer"]["restarts"] > trainer["restarts"])
+        # A freeze during a write to the disk gets the longest timeout.
+        member.until(
+            lambda status: status["trainer"]["restarts"] > trainer["restarts"],
+            UNMEASURED_TIMEOUT_S + COME_S,
+        )
         member.wait_for_more("steps")
         has_timed_out = member.log.read_text().count(HANG) > hangs
         assert has_timed_out == (fault is signal.SIGSTOP)
         assert member.links() >= links
 
+    swarm.wait_for_learning()  # The first request of each kind gets that timeout too.
     run_trials(swarm, trial)
 
 
