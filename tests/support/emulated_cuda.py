@@ -1,4 +1,4 @@
-"""Give torch's CPU build a CUDA device. Tests use it through `tests.support.gpu`.
+"""Give torch a CUDA device without a GPU. Tests use it through `tests.support.gpu`.
 
 The device's tensors have CUDA's dispatch key, and their memory is the host's. Each kernel is the
 CPU's, and runs on an alias of that memory (DLPack). So mixing devices raises, `.numpy()` raises,
@@ -17,6 +17,7 @@ import shutil
 import subprocess
 import sys
 import threading
+import warnings
 from collections import Counter
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -113,8 +114,6 @@ recording_lock = threading.Lock()  # A learner's thread uses the device too.
 
 def obstacle() -> str | None:
     """Return why the emulation cannot run on this machine, or None if it can."""
-    if torch.backends.cuda.is_built():
-        return "emulating a GPU needs torch's CPU build"
     if torch.__version__ < "2.13":
         return "emulating a GPU needs private interfaces of torch 2.13"
     if sys.platform != "linux":
@@ -129,8 +128,15 @@ def install(*, has_float64: bool = True) -> None:
     _device.has_float64 = has_float64
     ctypes.CDLL(str(_compile())).announce()
     torch.autograd.set_multithreading_enabled(False)
-    _register_kernels()
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "(?s).*Overriding a previously registered kernel")
+        _register_kernels()
     _patch_cuda_module()
+
+
+def is_installed() -> bool:
+    """Whether this process's CUDA device is the emulated one."""
+    return bool(_device.libraries)
 
 
 def clear_assert() -> None:
@@ -161,9 +167,12 @@ def _register_kernels() -> None:
     # Structured operators have a default kernel, so they never reach the fallback.
     registered = torch._C._dispatch_get_registrations_for_dispatch_key
     structured = {*registered("CPU")} & {*registered("CompositeExplicitAutogradNonFunctional")}
-    names = {name.removeprefix("aten::") for name in structured if name.startswith("aten::")}
+    # In a CUDA build, neither do the operators that have a kernel for a real device.
+    replaced = structured | {*registered("CUDA")}
+    names = {name.removeprefix("aten::") for name in replaced if name.startswith("aten::")}
     cpu_keys = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
-    for name in {*_VIEWS, "copy_", *names}:
+    cells = {"_thnn_fused_lstm_cell": _lstm_cell, "_thnn_fused_gru_cell": _gru_cell}
+    for name in {*_VIEWS, "copy_", *names} - {"resize_", *cells}:
         packet, _, overload = name.partition(".")
         operator = getattr(getattr(torch.ops.aten, packet), overload or "default")
         if name in _VIEWS:
@@ -172,9 +181,9 @@ def _register_kernels() -> None:
             kernels.impl(name, partial(_run_kernel, operator), "CUDA")
     kernels.impl("resize_", _resize, "CUDA")
     # The CPU has no such kernels. Autograd differentiates the operations that replace them.
-    for key in ("CUDA", "AutogradCUDA"):
-        kernels.impl("_thnn_fused_lstm_cell", _lstm_cell, key)
-        kernels.impl("_thnn_fused_gru_cell", _gru_cell, key)
+    for name, cell in cells.items():
+        kernels.impl(name, cell, "CUDA")
+        kernels.impl(name, cell, "AutogradCUDA")
 
 
 def _lstm_cell(

@@ -21,16 +21,13 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from multiprocessing import get_context
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import pytest
 import torch
 
 from tests.support import emulated_cuda
 from tests.support.emulated_cuda import Traffic
-
-Arguments = ParamSpec("Arguments")
-Result = TypeVar("Result")
 
 
 class GpuProcess:
@@ -39,7 +36,7 @@ class GpuProcess:
     def __init__(self, executor: ProcessPoolExecutor) -> None:
         self._executor = executor
 
-    def run(
+    def run[**Arguments, Result](
         self, work: Callable[Arguments, Result], *args: Arguments.args, **kwargs: Arguments.kwargs
     ) -> Result:
         """Call a module-level function in the process, and return its result or raise its error.
@@ -77,7 +74,7 @@ def daemon_settings() -> dict[str, str]:
     return {"trainer": "tests.support.emulated_trainer"}
 
 
-def _run_isolated(work: Callable[..., Result], /, *args: Any, **kwargs: Any) -> Result:
+def _run_isolated[Result](work: Callable[..., Result], /, *args: Any, **kwargs: Any) -> Result:
     """Call `work`. An assert of the emulated device lasts until then, and spoils no other test."""
     try:
         return work(*args, **kwargs)
@@ -89,7 +86,7 @@ def _run_isolated(work: Callable[..., Result], /, *args: Any, **kwargs: Any) -> 
 def record_traffic() -> Iterator[Traffic]:
     """Record what passes between the host and the emulated device, in all threads."""
     assert torch.cuda.is_available(), "call this inside `GpuProcess.run`"
-    assert emulated_cuda.obstacle() is None, "a real GPU has no counters"
+    assert emulated_cuda.is_installed(), "a real GPU has no counters"
     traffic = Traffic()
     emulated_cuda.recordings.append(traffic)
     try:
