@@ -70,7 +70,7 @@ def _overwrite() -> None:
         fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
         start = int(fields[_ARG_START])
         end = int(fields[_ARG_END])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return
     if 0 < start < end:
         for match in _SECRET.finditer(ctypes.string_at(start, end - start).decode("latin-1")):

@@ -148,7 +148,9 @@ def plain(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
     grid = [columns, *rows]
     widths = [max(map(len, column)) for column in zip(*grid, strict=False)]
     return [
-        "  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])]).rstrip()
+        "  ".join(
+            [row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:], strict=False)]
+        ).rstrip()
         for row in grid
     ]
 

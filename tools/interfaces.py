@@ -21,7 +21,7 @@ from p2pnode.cli.render import ExitStatus
 from p2pnode.config.config import Config, config_key
 from tools.api_page import ENTRIES, public_fields
 
-# `__init__` depends on the entry. Python 3.14 adds `__annotate_func__`.
+# `__init__` depends on the entry.
 _INTERNAL_METHODS = ("__init__", "__post_init__", "__annotate_func__")
 
 

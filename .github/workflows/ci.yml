@@ -32,9 +32,9 @@ jobs:
 
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
 
-      # PyPI's CUDA build takes 5.6 GB, and cannot emulate a GPU for the tests.
+      # PyPI's CUDA build takes 5.6 GB.
       - name: Install PyTorch's CPU build
         run: |
           python3 -m venv .venv

@@ -18,15 +18,13 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from benchmarks.common.processes import redirect_output
 
 LOOPBACK = ("listen=/ip4/127.0.0.1/tcp/0", "mdns=false", "upnp=false")
 RUN_S_MAX = 7200.0
 TICK_S = 0.1
-
-T = TypeVar("T")
 
 
 class ForkedCommand:
@@ -79,7 +77,7 @@ def wait_until(is_done: Callable[[], bool]) -> None:
         time.sleep(TICK_S)
 
 
-def in_directory(run: Callable[[str, int, Path], T], case: str, seed: int) -> T:
+def in_directory[T](run: Callable[[str, int, Path], T], case: str, seed: int) -> T:
     """Return the result of a run in a temporary directory."""
     with tempfile.TemporaryDirectory() as directory:
         return run(case, seed, Path(directory))

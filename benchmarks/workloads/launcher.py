@@ -104,7 +104,7 @@ class Launch:
         self.parameters = sum(value.numel() for value in self._initial_model.parameters())
         sizes = [len(targets) for _, targets in self.sites.training]
         self.recipes = workload.recipe.for_sites(sizes, workload.batches)
-        self._plans = list(map(Recipe.plan, self.recipes, self.sites.training))
+        self._plans = list(map(Recipe.plan, self.recipes, self.sites.training, strict=False))
         self._progress = multiprocessing.RawArray("d", len(self._plans))
 
     def run(self, *, is_real: bool = False) -> Record:

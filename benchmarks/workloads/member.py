@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import wraps
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -20,9 +20,6 @@ from p2pnode import Swarm
 
 if TYPE_CHECKING:
     from p2pnode.loop.methods.epochs import Epoch
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Preempted(BaseException):
@@ -60,7 +57,7 @@ class Clock:
         self._padding_s = step_s  # Of the current step.
         self._step_began_at = 0.0  # Postponed by the timed calls since then.
 
-    def timed(self, function: Callable[P, T]) -> Callable[P, T]:
+    def timed[**P, T](self, function: Callable[P, T]) -> Callable[P, T]:
         """Return a function whose duration does not count as the member's own time."""
 
         @wraps(function)
@@ -77,7 +74,7 @@ class Clock:
 
         return wrapper
 
-    def timed_epoch(self, epoch: Epoch[T]) -> Iterator[T]:
+    def timed_epoch[T](self, epoch: Epoch[T]) -> Iterator[T]:
         """Yield the batches. Only the start and the end of an epoch are p2pnode's time."""
         batches = iter(epoch)
         advance = self.timed(lambda: list(islice(batches, 1)))
@@ -85,7 +82,7 @@ class Clock:
         yield from islice(batches, len(epoch) - 1)
         advance()
 
-    def timed_callback(self, callback: T) -> T:
+    def timed_callback[T](self, callback: T) -> T:
         """Time the hooks of a framework's callback, and pad all optimizer steps of this process."""
         register_optimizer_step_post_hook(lambda *_: self.end_step())
         for name in vars(type(callback)):

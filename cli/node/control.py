@@ -345,7 +345,7 @@ def finish(
                 typer.echo(f"merging: at most {counted(left, 'merge')} left", err=True)
             time.sleep(RETRY_INTERVAL_S)
             answer = _ask_when_ready(directory, {"do": "finish", "force": True})
-    except (NotRunning, ControlError):  # A daemon exits at the end.
+    except NotRunning, ControlError:  # A daemon exits at the end.
         if read_runs(directory)[-1].end is not RunEnd.FINAL:
             raise
     ending = f"; {answer['agreement']}" if "agreement" in answer else " with one model"

@@ -319,7 +319,7 @@ def _is_replaceable(path: Path) -> bool:
         if path.is_file() and path.stat().st_size:
             read_header(path)
         return path.is_file()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

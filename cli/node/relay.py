@@ -23,7 +23,6 @@ import typer
 from p2pnode.cli.options import AsJson, parse_directory
 from p2pnode.cli.render import Screen, counted, size
 from p2pnode.config.loading import ENV_PREFIX, data_directory
-from p2pnode.config.multiaddr import network_ips
 from p2pnode.config.rates import RATE_MIN
 from p2pnode.config.units import format_size, parse_rate, parse_size
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
@@ -167,6 +166,8 @@ def _relay_directory(given: Path | None) -> Path:
 
 def _listen_addresses(listen: Sequence[str], port: int | None, directory: Path) -> list[str]:
     """Return the multiaddrs to bind, with the port of the last start where none is given."""
+    from p2pnode.config.multiaddr import network_ips
+
     kept_port = 0
     with suppress(OSError, ValueError):
         kept_port = int((directory / PORT_FILE).read_text("ascii"))

@@ -104,6 +104,8 @@ PATCHES = {
     "self.dns_resolver = DNSResolver()": "",
     "from .dns import DNSADDR_TXT_PREFIX, DNSResolver": "DNSResolver = object",
     "@trio_typing.takes_callable_and_args": "",
+    # This runs on import, and calls blake3, which is a stub.
+    'cls.register_variable_size(Func.blake3, "blake3", blake3_factory, "blake3")': "",
     # A bundled package has no distribution metadata to read its version from.
     "version('libp2p')": "libp2p.__version__",
     "def get_agent_version(": "import libp2p\ndef get_agent_version(",

@@ -322,7 +322,7 @@ def decode(text: str) -> Invitation:
         raise ConfigError(_NEWER, code=ErrorCode.NEWER_VERSION)
     try:
         return _parse_body(body)
-    except (IndexError, ValueError):  # Only a forged invitation gets here.
+    except IndexError, ValueError:  # Only a forged invitation gets here.
         raise ConfigError(
             "the invitation is malformed",
             "ask for a new one (`p2pnode invite`)",

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from p2pnode.config.privacy import EXAMPLE, Private
 from p2pnode.config.swarm_mode import AUTO
 from p2pnode.protocols.encoding import ENCODINGS
 from p2pnode.protocols.merging import RULES
 from p2pnode.protocols.modes import LEARNING_MODES
-
-T = TypeVar("T")
 
 CYCLE_S = 0.5
 DEFAULT_MERGE = "Adaptive"
@@ -22,7 +19,7 @@ MERGING_MODES = tuple(name for name, mode in LEARNING_MODES.items() if mode.exch
 NOT_FOR_LOOPS = " Not for training loops."
 
 
-def setting(
+def setting[T](
     default: T,
     doc: str,
     *,

@@ -232,5 +232,5 @@ def count_samples(loader: Any) -> int:
         return sum(map(count_samples, loader))
     try:
         return len(loader.dataset)
-    except (AttributeError, TypeError):  # A stream of data has no length.
+    except AttributeError, TypeError:  # A stream of data has no length.
         return 0

@@ -26,13 +26,13 @@ import os
 import traceback
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 import msgspec
 
 from p2pnode.errors import ConfigError, ControlError, DiskError, ErrorCode, NotRunning, P2PNodeError
 from p2pnode.ipc.errors import TrainerError
-from p2pnode.protocols.api.jobs import Request, Result
+from p2pnode.protocols.api.jobs import Request
 
 LENGTH_BYTES = 4
 FRAME_BYTES_MAX = 1 << 29  # A sparse update of a 2 GiB model takes 256 MiB in canonical form.
@@ -46,8 +46,6 @@ FAILURES: Mapping[str, type[P2PNodeError]] = {
     "control": ControlError,
     "trainer": TrainerError,
 }
-
-T = TypeVar("T")
 
 
 def encode_frame(items: list[Any]) -> bytes:
@@ -66,7 +64,7 @@ def encode_request(request: Request[Any]) -> bytes:
     return encode_frame([type(request).__name__, request])
 
 
-def decode_named(name: str, fields: Any, kinds: Iterable[type[T]]) -> T:
+def decode_named[T](name: str, fields: Any, kinds: Iterable[type[T]]) -> T:
     """Build the message of that name among `kinds`, or raise ValueError."""
     for kind in kinds:
         if kind.__name__ == name:
@@ -94,7 +92,7 @@ def decode_result(request: Request[Any], data: Any) -> Any:
     return _convert(data, result_type)
 
 
-def decode_answer(
+def decode_answer[Result](
     request: Request[Result], items: list[Any], crash_type: type[Exception]
 ) -> Result:
     """Return the result in an answer, or raise the failure that it reports.

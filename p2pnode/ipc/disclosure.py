@@ -10,12 +10,9 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TypeVar
 
 from p2pnode.config.privacy import coarse
 from p2pnode.protocols.api.jobs import ModelTrained, StepsTaken
-
-Round = TypeVar("Round", ModelTrained, StepsTaken)
 
 
 def disclosed_samples(count: int, *, is_private: bool) -> int:
@@ -23,7 +20,7 @@ def disclosed_samples(count: int, *, is_private: bool) -> int:
     return coarse(count) if is_private and count else count
 
 
-def disclosed_round(result: Round, *, is_private: bool) -> Round:
+def disclosed_round[Round: (ModelTrained, StepsTaken)](result: Round, *, is_private: bool) -> Round:
     """Return the result of a round as the protocols may see it."""
     if not is_private:
         return result

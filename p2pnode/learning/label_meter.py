@@ -128,7 +128,9 @@ class LabelMeter:
         is_single = is_negative.sum(1) == 1
         labels = (is_negative & is_single[:, None]).T.astype(np.float64)
         totals = [labels.sum(1), labels @ features, labels @ (features**2).sum(1)]
-        self._totals = list(map(np.add, self._totals, totals)) if self._totals else totals
+        self._totals = (
+            list(map(np.add, self._totals, totals, strict=False)) if self._totals else totals
+        )
         self._samples += len(gradients)
         self._single += int(is_single.sum())
         # A confident softmax rounds the label's gradient to zero.

@@ -95,14 +95,14 @@ def check_shapes_are_known(model: nn.Module) -> None:
 def parse_samples(samples: int | None) -> int:
     try:
         return max(0, int(samples or 0))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise _wrong_type("samples", "an integer", samples) from None
 
 
 def parse_config(config: Mapping[str, object] | None) -> dict[str, object]:
     try:
         return dict(config or {})
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise _wrong_type("config", "a dict of settings", config) from None
 
 

@@ -37,7 +37,7 @@ def recent_peers(directory: Path) -> tuple[str, ...]:
             addresses += [
                 address.removesuffix(suffix) + suffix for address in json.loads(stored)[:1]
             ]
-    except (sqlite3.Error, ValueError, TypeError, AttributeError):
+    except sqlite3.Error, ValueError, TypeError, AttributeError:
         return ()  # The database is missing, or damaged; the next start reports damage.
     return tuple(addresses)
 
@@ -74,7 +74,7 @@ def credentials(
     """
     try:
         seed = parse_seed((directory / KEY_FILE).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         seed = secrets.token_bytes(KEY_BYTES)
     if keyring is None:
         assert invitation is not None, "addresses come from a membership or an invitation"

@@ -47,7 +47,7 @@ async def ask_async(
                 f"the node in {directory} did not respond within {timeout:.0f} s", "try again"
             )
         ) from None
-    except (OSError, ValueError):  # A daemon that dies mid-answer leaves invalid JSON.
+    except OSError, ValueError:  # A daemon that dies mid-answer leaves invalid JSON.
         raise NotRunning(_explain_no_answer(directory)) from None
     if not isinstance(answer, dict):
         raise ControlError(

@@ -9,7 +9,6 @@ import socket
 import threading
 from collections.abc import AsyncIterator, Callable, Container, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from aiohttp import web
@@ -21,7 +20,6 @@ REQUEST_S_MAX = 10.0
 CLOSE_S_MAX = 1.0  # For pending responses at shutdown.
 HEADERS_MAX = 40  # Per request, up to 8 KiB each. A browser sends about 20.
 
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -139,7 +137,7 @@ class _RejectConnection(asyncio.Protocol):
 
 
 @contextmanager
-def in_thread(server: AbstractAsyncContextManager[T], name: str) -> Iterator[T]:
+def in_thread[T](server: AbstractAsyncContextManager[T], name: str) -> Iterator[T]:
     """Run `server` on an event loop in a new thread. Errors from its start are propagated."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name=name, daemon=True)

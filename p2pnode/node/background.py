@@ -6,7 +6,7 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import CancelledError
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport
@@ -19,8 +19,6 @@ from p2pnode.user_code.task_names import TaskOrName
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
     from torch import Tensor
-
-Result = TypeVar("Result")
 
 
 class BackgroundNode:
@@ -200,7 +198,7 @@ class BackgroundNode:
         """
         return self.call(Node.accept_change)
 
-    def call(self, function: Callable[[Node], Awaitable[Result] | Result]) -> Result:
+    def call[Result](self, function: Callable[[Node], Awaitable[Result] | Result]) -> Result:
         """Run a function on the node's event loop, to use any method of `Node`.
 
         Args:
@@ -234,7 +232,7 @@ class BackgroundNode:
                 code=ErrorCode.INVALID_REQUEST,
             )
 
-    def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+    def _run[Result](self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
         if self._node.is_forked:
             raise used_in_fork()
         self._check_thread()

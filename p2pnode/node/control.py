@@ -88,7 +88,7 @@ async def _serve_client(
 async def _respond(line: bytes, handler: Handler) -> dict[str, Any]:
     try:
         request = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         request = None
     if not isinstance(request, dict) or not isinstance(request.get("do"), str):
         message = "invalid request: expected one line of JSON with the key 'do'"

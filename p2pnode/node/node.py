@@ -194,7 +194,8 @@ class Node:
         self._process_id = os.getpid()
         self._startup = asyncio.create_task(self._start_up())
         try:
-            await asyncio.shield(self._startup)
+            await asyncio.wait((self._startup,))
+            self._startup.result()
         except BaseException:
             await self.stop()
             raise

@@ -215,9 +215,10 @@ class CategoricalColumn:
         unknown = np.flatnonzero((index_of(values, self.categories) < 0) & (values != ""))
         if not len(unknown):
             return []
+        first = int(unknown[0])
         more = f" (and {len(unknown) - 1:,} more such values)" if len(unknown) > 1 else ""
         return [
-            f"{table.locate(unknown[0])}: {reprlib.repr(values[unknown[0]])} in column "
+            f"{table.locate(first)}: {reprlib.repr(values[first])} in column "
             f"{self.name!r}{more} is a rare or unknown category, and is treated as missing"
         ]
 

@@ -98,8 +98,9 @@ def predict_table(
         targets = index_of(values, classes)
         has_label = targets >= 0
         if len(unknown := np.flatnonzero(~has_label & (values != ""))):
+            first = int(unknown[0])
             notices.append(
-                f"{table.locate(unknown[0])}: the model has no class {values[unknown[0]][:60]!r}; "
+                f"{table.locate(first)}: the model has no class {values[first][:60]!r}; "
                 f"rows with such classes ({len(unknown):,}) are left out of the metrics"
             )
     elif table.find(label):

@@ -73,7 +73,7 @@ def read_card(directory: Path) -> ModelCard | None:
         ]
         members = list(map(str, details["members"]))
         return ModelCard(members, int(details["steps"]), scores, str(details["digest"]))
-    except (ConfigError, KeyError, TypeError, ValueError):
+    except ConfigError, KeyError, TypeError, ValueError:
         return None
 
 
@@ -144,7 +144,7 @@ def read_result(directory: Path, *, shared: bool = False) -> tuple[TableDescript
         raise _no_model(directory, first_line(error)) from None
     try:
         model.load_state_dict(weights)
-    except (RuntimeError, zlib.error):
+    except RuntimeError, zlib.error:
         raise _no_model(directory, f"{name} doesn't fit {PREPROCESSING_FILE}") from None
     return description, model.eval()
 

@@ -133,7 +133,7 @@ class SupervisedSession:
     def _read_best(self) -> _Scored | None:
         try:
             weights = safetensors.torch.load_file(self._best_path)
-        except (OSError, safetensors.SafetensorError):
+        except OSError, safetensors.SafetensorError:
             return None
         loss, roster = weights.pop(_SCORE_KEY).tolist()
         return _Scored(weights=weights, loss=loss, roster=roster)

@@ -177,7 +177,7 @@ def _to_array(values: Any, name: str) -> NDArray[Any]:
         values = values.double() if values.is_floating_point() else values
     try:
         array = np.asarray(values)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         array = np.asarray(None)
     if array.dtype.kind not in "biuf" or not array.ndim:
         raise invalid_value(

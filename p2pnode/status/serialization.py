@@ -6,11 +6,9 @@ daemon of another version.
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
-
-T = TypeVar("T")
 
 
 def to_json(value: object) -> Any:
@@ -18,7 +16,7 @@ def to_json(value: object) -> Any:
     return msgspec.to_builtins(value, enc_hook=_plain_float)
 
 
-def from_json(record_type: type[T], value: object) -> T:
+def from_json[T](record_type: type[T], value: object) -> T:
     """Build a record from the result of `to_json` or `json.loads`.
 
     Raises:

@@ -219,5 +219,5 @@ def _readable_rows(path: Path, table: str, lost: list[str]) -> Iterator[Row]:
     try:
         with closing(sqlite3.connect(path, timeout=BUSY_S_MAX)) as db:
             yield from db.execute(f"SELECT * FROM {table}")  # noqa: S608 - a table of ours
-    except (sqlite3.Error, OverflowError, MemoryError):
+    except sqlite3.Error, OverflowError, MemoryError:
         lost.append(table)

@@ -129,7 +129,7 @@ def total_bytes(row: Row) -> int:
 def _parse_row(line: bytes) -> Row | None:
     try:
         row = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     match row:
         case {"time": int() | float(), "event": str()}:

@@ -62,8 +62,9 @@ class Listener:
             with suppress(OSError):  # Without permissions on files, the directory protects it.
                 self._path.chmod(FILE_MODE)
             listener.listen()
+            # asyncio's cleanup would use `address`, which is valid only in the block above.
             self._server = await asyncio.start_unix_server(
-                self._accept, sock=listener, limit=self._line_bytes_max
+                self._accept, sock=listener, limit=self._line_bytes_max, cleanup_socket=False
             )
         except BaseException:
             listener.close()

@@ -125,7 +125,7 @@ def _read_format(path: Path) -> RingFormat:
             ArrayFormat(np.dtype(dtype).name, tuple(shape)) for dtype, shape in header["arrays"]
         )
         return RingFormat(inputs, target, max(1, int(header["capacity"])))
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise ConfigError(
             f"{path} is damaged",
             "delete it to start without samples",

@@ -203,5 +203,5 @@ def read_idx(name: str, dimensions: int) -> NDArray[np.uint8]:
     dataset, _, filename = name.partition("/")
     url = _SOURCES[dataset] + filename
     content = fetch_file(name, url, _CONTENT_SHA256[name], gzipped=True)
-    shape = np.frombuffer(content, ">u4", count=dimensions, offset=4)
+    shape = np.frombuffer(content, ">u4", count=dimensions, offset=4).tolist()
     return np.frombuffer(content, np.uint8, offset=4 + 4 * dimensions).reshape(shape)

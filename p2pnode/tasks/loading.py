@@ -108,7 +108,7 @@ def _check_signature(name: str, function: TaskFunction, shard: Shard) -> None:
     """
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):  # A function written in C may have no signature.
+    except TypeError, ValueError:  # A function written in C may have no signature.
         return
     try:
         signature.bind(shard)

@@ -91,7 +91,7 @@ def _display_name(key: str) -> str:
 def _number(value: Any) -> float:
     try:
         return float(value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         raise NotANumber(value) from None
 
 

@@ -7,6 +7,7 @@ it is left out of its batch and recorded in `Samples.unreadable`.
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -29,6 +30,9 @@ DEVICE_BYTES_MAX = 1 << 30
 # If this fraction of a batch has the same shape, the remaining samples are treated as mistakes.
 MIN_USUAL_SHAPE_FRACTION = 0.9
 FAULTS_MAX = 100  # Number of faulty samples that are recorded.
+# Python's default, `forkserver`, would pickle the data set, which fails for lambdas and for classes
+# inside a task's function. Forking is unsafe on macOS.
+WORKER_START_METHOD = "fork" if sys.platform == "linux" else None
 
 Indices = Sequence[int] | NDArray[np.int64]
 _IndexedSamples = list[tuple[int, Any]]  # Pairs of an index and its sample.
@@ -136,6 +140,7 @@ class Samples:
                 batch_size=None,
                 sampler=order,
                 num_workers=self.workers,
+                multiprocessing_context=WORKER_START_METHOD,
             )
             yield from map(self._accept, loader)
 

@@ -39,7 +39,7 @@ def parse_arguments(text: str) -> tuple[list[Any], dict[str, Any]]:
             case ast.Call(ast.Name(), args, keywords) if all(word.arg for word in keywords):
                 named = {str(word.arg): _parse(word.value) for word in keywords}
                 return [_parse(arg) for arg in args], named
-    except (SyntaxError, TypeError, ValueError):
+    except SyntaxError, TypeError, ValueError:
         pass
     raise _not_plain(text[:60])
 

@@ -117,7 +117,7 @@ def _encode(code: SparseCode, values: Values, header: UpdateHeader, shift_max: i
 
     starts = range(0, code.length, code.length // code.blocks)
     scales = [
-        scales_within(list(map(Scale, starts, entry_shifts)), 0, code.length)
+        scales_within(list(map(Scale, starts, entry_shifts, strict=False)), 0, code.length)
         for entry_shifts in (shifts[:, :, 0].tolist() if shifts.any() else ())
     ]
     return code.entries(header, blocks, scales)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass
+from typing import Any
 
 from p2pnode.protocols.api.jobs import Aggregated
 from p2pnode.protocols.sparse.code import UpdateHeader
@@ -70,8 +71,11 @@ class Totals:
     interval_s: float = 0.0
 
     def __add__(self, other: Totals) -> Totals:
-        sums = {name: getattr(self, name) + getattr(other, name) for name in self.__match_args__}
-        return Totals(**sums | {"interval_s": max(self.interval_s, other.interval_s)})
+        sums: dict[str, Any] = {
+            name: getattr(self, name) + getattr(other, name) for name in self.__match_args__
+        }
+        sums["interval_s"] = max(self.interval_s, other.interval_s)
+        return Totals(**sums)
 
     def pack(self) -> bytes:
         """Encode the totals, which saturate."""

@@ -9,16 +9,13 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Generic, TypeVar
 
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.protocols.wire.merkle import Digest
 
-Result = TypeVar("Result")
 
-
-class Request(Generic[Result]):
+class Request[Result]:
     """A request to the trainer. The type parameter is that of the answer, or None."""
 
     __slots__ = ()

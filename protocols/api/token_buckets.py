@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Generic, TypeVar
 
 from p2pnode.protocols.wire.limits import remember
-
-K = TypeVar("K", bound=Hashable)
 
 
 class TokenBucket:
@@ -29,7 +26,7 @@ class TokenBucket:
         return True
 
 
-class TokenBuckets(Generic[K]):
+class TokenBuckets[K: Hashable]:
     """One bucket per key.
 
     Beyond `keys_max`, the least recently used is dropped: it is likely full.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import MutableSequence, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from p2pnode.protocols.api.effects import Effect, Report, ReportKind, Send
 from p2pnode.protocols.errors import RemoteError
@@ -45,9 +45,6 @@ class Turn:
         self.effects.append(Report(kind, peer, text, authors=authors))
 
 
-T = TypeVar("T")
-
-
 class Randomness(Protocol):
     """The part of `random.Random` that the protocols use.
 
@@ -60,8 +57,8 @@ class Randomness(Protocol):
 
     def getrandbits(self, k: int, /) -> int: ...
 
-    def choice(self, seq: Sequence[T]) -> T: ...
+    def choice[T](self, seq: Sequence[T]) -> T: ...
 
-    def sample(self, population: Sequence[T], k: int) -> list[T]: ...
+    def sample[T](self, population: Sequence[T], k: int) -> list[T]: ...
 
     def shuffle(self, x: MutableSequence[Any]) -> None: ...

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TypeVar
 
 from p2pnode.protocols.api.effects import Effect, Report, ReportKind
 from p2pnode.protocols.api.events import (
@@ -90,8 +89,6 @@ PENALTY_EARLY = 2.0
 FAULT_REASONS_MAX = 64  # Distinct reasons that the status counts separately.
 # A link without a hello by then is closed (libp2p DoS guide: one deadline per phase).
 HELLO_S_MAX = 10.0
-
-M = TypeVar("M")
 
 
 def _is_roster_message(message: Message) -> bool:
@@ -667,6 +664,6 @@ class Core:
             state = mode.save(state, now)
         return state
 
-    def mode(self, kind: type[M]) -> M | None:
+    def mode[M](self, kind: type[M]) -> M | None:
         """Return this node's mode of the given class, or None if it has none."""
         return next((mode for mode in self._modes if isinstance(mode, kind)), None)

@@ -6,7 +6,6 @@ It is never sent to peers.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeVar
 
 from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.api.links import Link
@@ -14,8 +13,6 @@ from p2pnode.protocols.membership.visits import Visitor
 from p2pnode.protocols.transfer.fetch import Fetch
 from p2pnode.protocols.wire.identity import PeerId, peer_from_text, peer_text
 from p2pnode.protocols.wire.messages import Contact
-
-S = TypeVar("S")
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +131,7 @@ class CoreStatus:
     bulk: bool
     modes: tuple[object, ...]
 
-    def of(self, kind: type[S]) -> S | None:
+    def of[S](self, kind: type[S]) -> S | None:
         """Return a mode's status, as in `status.of(GossipStatus)`, or None without that mode."""
         return next((status for status in self.modes if isinstance(status, kind)), None)
 

@@ -12,7 +12,7 @@ import reprlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 
@@ -22,8 +22,6 @@ DEPTH_MAX = 32
 NAMES_MAX = 64
 NAME = re.compile(r"[\w./-]{1,40}")  # Short enough for the outline in a close reason.
 EXCERPT_LENGTH = 20  # Characters or bytes to show where two texts differ.
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +91,7 @@ def _unpack(data: bytes) -> Any:
         raise ValueError(f"expected at most {BYTES_MAX:,} bytes, got {len(data):,}")
     containers = 0
 
-    def count(container: T) -> T:
+    def count[T](container: T) -> T:
         nonlocal containers
         containers += 1
         if containers > CONTAINERS_MAX:

@@ -140,7 +140,7 @@ def match(schema: Schema, chain: Chain, local: Model, model: Model) -> list[Orde
             if np.isfinite(scores).all() and not np.array_equal(scores, last_scores.get(layer, ())):
                 last_scores[layer] = scores
                 orders[layer] = torch.from_numpy(assign(scores)).long()
-        if sweep and all(map(torch.equal, orders, before)):
+        if sweep and all(map(torch.equal, orders, before, strict=False)):
             break
     return orders
 

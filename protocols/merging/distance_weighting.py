@@ -48,7 +48,7 @@ class DistanceWeighting:
             try:
                 samples.append(sample(schema, model))
                 valid.append(index)
-            except (ModelError, KeyError):
+            except ModelError, KeyError:
                 continue  # The merge rule reports the fault.
         valid_distances = distances(schema, samples[0], samples[1:])
         valid_factors = self._weight_factors(valid_distances, lambda: compare(schema, samples))

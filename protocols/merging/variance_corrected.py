@@ -86,7 +86,9 @@ class VarianceCorrected:
             target = WeightedVariances(
                 [(moments(tensor).variance, local_share)] if local_share else []
             )
-            mean = move_to_mean(tensor, steps, map(target.measuring, received_shares, streams))
+            mean = move_to_mean(
+                tensor, steps, map(target.measuring, received_shares, streams, strict=False)
+            )
             return stretch(
                 mean, target.median if self.target == "median" else target.mean, spec.dtype
             )

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,7 +28,6 @@ _CLASS = np.dtype([("label", "u1"), ("error", "<f2"), ("direction", "i1", DIMENS
 SUMMARY_BYTES_MAX = CLASSES_MAX * _CLASS.itemsize
 
 Floats = NDArray[np.float64]
-T = TypeVar("T")
 
 
 class Mismatch(NamedTuple):
@@ -115,7 +114,7 @@ def find_mismatches(own: Summary, other: Summary) -> list[Mismatch]:
     return sorted(mismatches, reverse=True)
 
 
-def find_outvoted(opponents: Mapping[T, Set[T]]) -> set[T]:
+def find_outvoted[T](opponents: Mapping[T, Set[T]]) -> set[T]:
     """Return the members with at least two opponents, who each have fewer."""
     return {
         member

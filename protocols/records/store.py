@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
@@ -73,11 +73,8 @@ class Record(Protocol):
         """The version. A record replaces one of the same author and slot with a lower number."""
 
 
-R = TypeVar("R", bound=Record)
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RecordType(Generic[R]):
+class RecordType[R: Record]:
     """How one kind of record is replicated.
 
     Attributes:
@@ -96,7 +93,7 @@ class RecordType(Generic[R]):
 
 
 @dataclass(frozen=True, slots=True)
-class Stored(Generic[R]):
+class Stored[R: Record]:
     """A verified record, which was created or has arrived at `since` on the driver's clock."""
 
     record: R
@@ -114,7 +111,7 @@ class _PeerState:
     answered_at: float = -math.inf
 
 
-class RecordStore(LearningMode, Generic[R]):
+class RecordStore[R: Record](LearningMode):
     """The table of one kind of record.
 
     Attributes:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
 
 from p2pnode.protocols.api.jobs import (
     Adopt,
@@ -37,8 +36,6 @@ from p2pnode.protocols.wire.limits import Limits
 
 # Per `Apply` job, like `apply_bytes_max`, so that it is quick, and the sum can be saved in between.
 APPLY_ENTRIES_MAX = 1 << 14
-
-Job = TypeVar("Job", bound=LedgerJob)
 
 
 class SumJobs:
@@ -184,7 +181,7 @@ class SumJobs:
 
     # Results
 
-    def finish(self, kind: type[Job]) -> Job:
+    def finish[Job: LedgerJob](self, kind: type[Job]) -> Job:
         """End the running job, which must be of this kind, and return it."""
         job = self._job
         assert isinstance(job, kind), f"got the result of {kind.__name__} while running {job}"

@@ -24,7 +24,6 @@ import struct
 from dataclasses import dataclass, field
 from fractions import Fraction
 from hashlib import sha256
-from typing import TypeVar
 
 import numpy as np
 
@@ -35,8 +34,6 @@ HORIZON_MAX = 1 << 32  # Entries: a century at one per second.
 PEAK_BITS = 8  # Extra fractional bits, for small learning rates.
 WEIGHT_MAX = (1 << 31) - 1  # The largest int32.
 DECAY_MIN = 1 / 32  # Smaller gradients would leave the range of the codes.
-
-N = TypeVar("N", int, Integers)
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +155,7 @@ class ScalarsConfig:
         return -np.sign(integers) * _rounded(np.abs(integers) * self.peak, UNIT_BITS + PEAK_BITS)
 
 
-def _rounded(number: N, bits: int) -> N:
+def _rounded[N: (int, Integers)](number: N, bits: int) -> N:
     """Divide a non-negative `number` by 2^bits, rounding halves up.
 
     An int64 array must leave room for adding the half.

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import lru_cache
 from operator import pos
-from typing import Annotated, Any, Generic, NewType, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, NewType, get_args, get_origin, get_type_hints
 
 import msgpack
 
@@ -31,7 +31,6 @@ PENALTY_MALFORMED = 40.0  # No honest program sends such bytes, so three of them
 SHARED = "shared"
 SHARED_MAX = 1 << 12  # About a megabyte: several rounds of a simulation with 1,000 nodes.
 
-T = TypeVar("T")
 # A finite, non-negative float. It is only stored on disk, never sent.
 Amount = NewType("Amount", float)
 Bound = int | Callable[[Limits], int]
@@ -65,7 +64,7 @@ def _values(record: Any) -> list[Any]:
     return [getattr(record, name) for name in record.__match_args__]
 
 
-class RecordDecoder(Generic[T]):
+class RecordDecoder[T]:
     """Decodes one dataclass or named tuple.
 
     Raises:
@@ -159,7 +158,7 @@ def _memoized(read: Reader) -> Reader:
 
 
 @lru_cache(SHARED_MAX)
-def _intern(value: T) -> T:
+def _intern[T](value: T) -> T:
     """Return the first of several equal values that were decoded recently."""
     return value
 

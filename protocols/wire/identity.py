@@ -84,7 +84,7 @@ def verify(peer: PeerId, context: bytes, body: bytes, signature: bytes) -> bool:
     """
     try:
         Ed25519PublicKey.from_public_bytes(peer).verify(signature, context + body)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

@@ -7,13 +7,9 @@ which configure a token bucket.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
-def remember(table: dict[K, V], key: K, value: V, size_max: int) -> None:
+def remember[K, V](table: dict[K, V], key: K, value: V, size_max: int) -> None:
     """Insert `key` as the newest row of a bounded table, evicting the oldest if necessary."""
     table.pop(key, None)
     table[key] = value

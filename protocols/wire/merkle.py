@@ -66,7 +66,7 @@ class Tree:
         levels = [tuple(hashes)]
         while len(levels[-1]) > 1:
             below = levels[-1]
-            pairs = tuple(map(_node, below[::2], below[1::2]))
+            pairs = tuple(map(_node, below[::2], below[1::2], strict=False))
             levels.append(pairs + below[2 * len(pairs) :])
         return cls(tuple(levels))
 

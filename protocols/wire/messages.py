@@ -18,7 +18,7 @@ import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Annotated, Any, ClassVar, NamedTuple, Self, TypeVar, dataclass_transform
+from typing import Annotated, Any, ClassVar, NamedTuple, Self, dataclass_transform
 
 from p2pnode.protocols.wire.fields import SHARED, Cap, RecordDecoder, exactly, malformed, pack
 from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, PeerId
@@ -66,12 +66,11 @@ class Message:
         return read
 
 
-M = TypeVar("M", bound=Message)
 MESSAGES: dict[int, type[Message]] = {}  # All messages that `decode` knows, by type number.
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def message(number: int) -> Callable[[type[M]], type[M]]:
+def message[M: Message](number: int) -> Callable[[type[M]], type[M]]:
     """Make a class a frozen dataclass, and register it under a type number.
 
     Raises:

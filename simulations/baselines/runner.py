@@ -82,7 +82,8 @@ def _variant(scenario: Scenario) -> Scenario:
         values["steps"] = (round(fmean(islice(cycle(scenario.steps), scenario.nodes))),)
     if scenario.baseline != "alone" and not scenario.pretrain_steps:  # That gives one model too.
         values["same_init"] = True
-    return Scenario(**values | {"target_accuracy": 0.0})
+    values["target_accuracy"] = 0.0
+    return Scenario(**values)
 
 
 def _learn(scenario: Scenario, lr_factor: float, *, evaluations: int, rows: int = 0) -> Result:

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 from p2pnode.protocols.api.effects import Effect
 from p2pnode.protocols.api.events import Event
 from p2pnode.protocols.api.jobs import LedgerJob
 
-Node = TypeVar("Node")
 
-
-class Observer(Generic[Node]):
+class Observer[Node]:
     """Ignores everything. Assign a subclass to `SimulatedSwarm.observer` before the run."""
 
     def on_start(self, node: Node) -> None:

@@ -362,7 +362,9 @@ class Learners:
     def evaluate(self, row: int, state: State) -> Score:
         """Score a row's model on the test data. Consecutive equal models are evaluated once."""
         latest = self._latest
-        if latest is None or not all(map(torch.equal, state.values(), latest[0].values())):
+        if latest is None or not all(
+            map(torch.equal, state.values(), latest[0].values(), strict=False)
+        ):
             latest = self._latest = cloned(state), self._score(state)
         score = latest[1]
         if budget := self._budgets[row]:

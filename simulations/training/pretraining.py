@@ -52,7 +52,7 @@ def pretrain(task: Task, model: nn.Module, steps: int, seed: int) -> None:
     try:
         state = load(path.read_bytes())
         tensors.check(schema, state)
-    except (OSError, SafetensorError, tensors.ModelError):
+    except OSError, SafetensorError, tensors.ModelError:
         log.info("pretraining for %d steps", steps)
         optimizer = torch.optim.SGD(model.train().parameters(), lr=LEARNING_RATE, momentum=MOMENTUM)
         for indices in islice(

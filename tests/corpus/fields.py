@@ -81,4 +81,8 @@ def fits(hint: Any, value: Any) -> bool:
     if issubclass(kind.bare, IntEnum):
         return type(value) is int and value in set(kind.bare)
     hints = hints_of(kind.bare)
-    return type(value) is list and len(value) == len(hints) and all(map(fits, hints, value))
+    return (
+        type(value) is list
+        and len(value) == len(hints)
+        and all(map(fits, hints, value, strict=True))
+    )

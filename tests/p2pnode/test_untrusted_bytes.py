@@ -114,7 +114,7 @@ async def cost(node: Node, before: Talk, message: Talk) -> float:
                 message(stranger)
             except TimeoutError:
                 raise
-            except (OSError, EOFError):  # the node closed the connection
+            except OSError, EOFError:  # the node closed the connection
                 pass
             return (clock() - began) / slowdown()
 
@@ -287,7 +287,7 @@ async def test_only_ed25519_keys_pass_handshake(node: Node) -> None:
             try:
                 stranger.secure(b"", payload)
                 stranger.choose("/yamux/1.0.0")
-            except (EOFError, ConnectionError):
+            except EOFError, ConnectionError:
                 return False
             return True
 

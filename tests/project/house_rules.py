@@ -173,7 +173,7 @@ def tracked() -> tuple[str, ...]:
     """Return the files that git tracks or, in an unpacked archive, all that are not hidden."""
     try:
         listing = subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT, text=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         names = (path.relative_to(ROOT).as_posix() for path in ROOT.rglob("*") if path.is_file())
         return tuple(sorted(name for name in names if not name.startswith(".")))
     return tuple(name for name in listing.split("\0") if name and (ROOT / name).is_file())

@@ -24,6 +24,7 @@ LAZY_NAMES = {
     "Data": Any,
     "Optimizer": torch.optim.Optimizer,
     "Shard": p2pnode.Shard,
+    "T": Any,  # `get_type_hints` of a method doesn't see the type parameters of its class.
     "Task": p2pnode.Task,
     "Tensor": torch.Tensor,
     "nn": torch.nn,

@@ -29,9 +29,8 @@ def audit(event, args):
     if event not in ("exec", "os.system", "pickle.find_class"):
         return
     frame = sys._getframe(1).f_code.co_filename
-    if event == "exec" and (
-        os.path.exists(args[0].co_filename) or frame.endswith(("dataclasses.py", "typing.py"))
-    ):
+    is_definition = frame.endswith(("dataclasses.py", "annotationlib.py"))
+    if event == "exec" and (os.path.exists(args[0].co_filename) or is_definition):
         return  # an import, or a class or its type hints that an import creates
     print("code from data:", event, args, frame, file=sys.stderr, flush=True)
 """

@@ -256,7 +256,7 @@ def main(phases: str, port: int, count: int, addresses: int) -> None:
             stranger = Stranger(port, everywhere[number % addresses])
             (PHASES | FLOODS)[phase](stranger, os.urandom(32))
             held[stranger.socket.fileno()] = stranger
-        except (OSError, EOFError):
+        except OSError, EOFError:
             refused += 1
     say({"held": len(held), "refused": refused, "took_s": round(time.monotonic() - began, 2)})
     began = time.monotonic()

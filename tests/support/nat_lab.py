@@ -57,7 +57,7 @@ def why_not() -> str:
     for command in (["unshare", "--version"], ["nsenter", "--version"], ["ip", "-V"]):
         try:
             subprocess.run(command, check=True, capture_output=True, timeout=COME_S)
-        except (OSError, subprocess.SubprocessError):
+        except OSError, subprocess.SubprocessError:
             return f"the command {command[0]} is not there"
     trial = [
         "unshare",

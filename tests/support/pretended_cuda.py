@@ -97,7 +97,7 @@ def _place(tensor: Tensor) -> torch.device | None:
     with torch._C.DisableTorchFunction():
         try:
             return getattr(tensor.untyped_storage(), "pretended", None)
-        except (NotImplementedError, RuntimeError):
+        except NotImplementedError, RuntimeError:
             return None
 
 
@@ -105,7 +105,7 @@ def _put(tensor: Tensor, place: torch.device) -> None:
     with torch._C.DisableTorchFunction():
         try:
             tensor.untyped_storage().pretended = place  # type: ignore[attr-defined]
-        except (NotImplementedError, RuntimeError):
+        except NotImplementedError, RuntimeError:
             return
 
 

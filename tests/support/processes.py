@@ -64,7 +64,7 @@ def state_of(directory: Path) -> str:
     """Return the daemon's state (`running` once it has started), or '' if none responds."""
     try:
         return str(ask(directory, {"do": "status"}, 1)["state"])
-    except (NotRunning, TimeoutError):
+    except NotRunning, TimeoutError:
         return ""
 
 

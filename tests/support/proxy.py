@@ -14,11 +14,9 @@ import threading
 from collections.abc import Coroutine, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.support.waiting import COME_S
-
-T = TypeVar("T")
 
 READ_BYTES = 64 * 1024
 LINGER_NONE = struct.pack("ii", 1, 0)  # SO_LINGER: closing sends a reset
@@ -84,7 +82,7 @@ class Proxy:
 
     # --- in the thread ----------------------------------------------------------------------------
 
-    def _call(self, work: Coroutine[Any, Any, T]) -> T:
+    def _call[T](self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(COME_S)
 
     async def _listen(self) -> asyncio.Server:
@@ -114,7 +112,7 @@ class Proxy:
         self._tasks.add(task)
         try:
             await self._carry(reader, writer)
-        except (OSError, TimeoutError, asyncio.CancelledError):
+        except OSError, TimeoutError, asyncio.CancelledError:
             pass  # broken connections are expected here
         finally:
             _end(writer, False)

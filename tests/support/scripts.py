@@ -106,7 +106,7 @@ def invitation_of(directory: Path, script: Sequence[BaseProcess] = ()) -> str:
     while True:
         try:
             return str(ask(directory, {"do": "invite"})["invitation"])
-        except (NotRunning, ControlError):
+        except NotRunning, ControlError:
             assert time.monotonic() < end, "no node came up"
             assert not script or script[0].is_alive()
             time.sleep(0.2)

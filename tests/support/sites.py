@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import torch
@@ -31,7 +31,6 @@ PLAN = 200
 STEP_S = 0.01
 LOSS_MAX = 0.4  # An untrained model has 0.7.
 
-T = TypeVar("T")
 Captured = pytest.CaptureFixture[str]
 
 real_nodes = pytest.mark.usefixtures("real_world")
@@ -133,7 +132,7 @@ class Site:
         return float(cross_entropy(self.swarm.model(INPUTS).detach(), LABELS))
 
 
-def at_once(*scripts: Callable[[], T]) -> list[T]:
+def at_once[T](*scripts: Callable[[], T]) -> list[T]:
     """Run each script in a thread of its own. The first error is raised at once."""
     results = [in_thread(script) for script in scripts]
 

@@ -23,7 +23,7 @@ from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import Ready, RestoreResult, Start, TrainerSettings
 from p2pnode.node.trainers.client import LedgerContents
 from p2pnode.node.trainers.entry_ranges import restore_requests
-from p2pnode.protocols.api.jobs import Request, Result
+from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.tasks.runner.session import TaskSession
 
@@ -62,7 +62,7 @@ class ThreadedTrainer:
             _TRAINERS.add(self)
             return TaskSession(self._settings, self._blobs, interrupt=self._interrupt)
 
-    async def ask(self, request: Request[Result]) -> Result:
+    async def ask[Result](self, request: Request[Result]) -> Result:
         answer: Result = await self._do(partial(self._answer, request))
         return answer
 
@@ -94,8 +94,11 @@ class ThreadedTrainer:
         if self._stopped:
             raise TrainerError("the trainer was stopped", code=ErrorCode.TRAINER_STOPPED)
         try:
-            return await asyncio.shield(asyncio.wrap_future(self._thread.submit(work)))
-        except (ConfigError, DiskError):
+            result = asyncio.wrap_future(self._thread.submit(work))
+            result.add_done_callback(lambda done: done.exception())  # The caller may be gone.
+            await asyncio.wait((result,))
+            return result.result()
+        except ConfigError, DiskError:
             raise
         except Exception as error:  # a process would crash
             raise TrainerError("".join(traceback.format_exception(error))) from None

@@ -5,12 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def in_thread(function: Callable[[], T]) -> Future[T]:
+def in_thread[T](function: Callable[[], T]) -> Future[T]:
     """A daemon thread, so that a failing test does not wait forever for a member."""
     result: Future[T] = Future()
 

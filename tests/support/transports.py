@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
-from typing import TypeVar
 
 import psutil
 
@@ -32,7 +31,6 @@ from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.waiting import COME_S, NEVER_S, wait_for
 
 OWN = os.environ.setdefault("TESTS_OF", str(os.getpid()))
-E = TypeVar("E", PeerUp, PeerDown, DialFailed, Frame, Reachable)
 Event = TransportEvent
 
 # Only a hangup times out. A test shortens one more timeout, and thus knows which has fired.
@@ -100,7 +98,7 @@ class Node:
         self.events.append(event)
         self.happened.set()
 
-    def all(self, kind: type[E]) -> list[E]:
+    def all[E: (PeerUp, PeerDown, DialFailed, Frame, Reachable)](self, kind: type[E]) -> list[E]:
         """All events of one kind so far."""
         return [event for event in self.events if isinstance(event, kind)]
 
@@ -111,7 +109,9 @@ class Node:
                 self.happened.clear()
                 await self.happened.wait()
 
-    async def next(self, kind: type[E], count: int = 1, seconds: float = COME_S) -> E:
+    async def next[E: (PeerUp, PeerDown, DialFailed, Frame, Reachable)](
+        self, kind: type[E], count: int = 1, seconds: float = COME_S
+    ) -> E:
         """Wait for the `count`-th event of a kind, and return it."""
         await self.until(lambda: len(self.all(kind)) >= count, seconds)
         return self.all(kind)[count - 1]

@@ -93,7 +93,7 @@ def _files() -> Iterator[str]:
             for name in names
             if name and ((ROOT / name).is_file() or (ROOT / name).is_symlink())
         )
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         for path in ROOT.rglob("*"):
             parts = path.relative_to(ROOT).parts
             if (

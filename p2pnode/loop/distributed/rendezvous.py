@@ -224,7 +224,7 @@ class Rendezvous:
             if self._mesh is not None:
                 groups = {*groups, *self._mesh.get_all_groups()}
             return sum(group._get_sequence_number_for_group() for group in groups)
-        except (AttributeError, RuntimeError, ValueError):
+        except AttributeError, RuntimeError, ValueError:
             return 0
 
     def _publish(self) -> None:

@@ -222,7 +222,7 @@ class FrozenRecord:
         try:
             fields = json.loads(self._path.read_bytes())
             return {name: FrozenSummary(**first) for name, first in fields.items()}
-        except (OSError, ValueError, TypeError, AttributeError):
+        except OSError, ValueError, TypeError, AttributeError:
             return {}
 
 

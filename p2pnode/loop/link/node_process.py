@@ -42,7 +42,7 @@ from p2pnode.ipc.service import Connection
 from p2pnode.loop.link.joining import JOIN_VARIABLE
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.effects import PaceChanged, TermsChanged
-from p2pnode.protocols.api.jobs import Request, Result, Terms
+from p2pnode.protocols.api.jobs import Request, Terms
 from p2pnode.protocols.api.model_state import OPEN_ENDED
 from p2pnode.signals import starting_helper
 from p2pnode.status.progress import SwarmProgress
@@ -134,7 +134,7 @@ class NodeProcess:
             raise
         return started
 
-    def result_of_joining(self, call: Future[Result]) -> Result:
+    def result_of_joining[Result](self, call: Future[Result]) -> Result:
         """Wait for a call that is part of joining. Raises `ConfigError`."""
         try:
             return call.result()
@@ -145,7 +145,7 @@ class NodeProcess:
                 code=ErrorCode.NODE_START_FAILED,
             ) from error
 
-    def submit(self, call: Request[Result]) -> Future[Result]:
+    def submit[Result](self, call: Request[Result]) -> Future[Result]:
         """Make a call without waiting. Any thread or signal handler may do so."""
         number = next(self._numbers)
         frame = encode_frame(["call", number, type(call).__name__, call])
@@ -173,7 +173,7 @@ class NodeProcess:
         if self._news.empty():
             self._news.put(None)
 
-    def call(self, call: Request[Result], timeout_s: float = CALL_S_MAX) -> Result:
+    def call[Result](self, call: Request[Result], timeout_s: float = CALL_S_MAX) -> Result:
         """Make a call, and return its result.
 
         Raises:

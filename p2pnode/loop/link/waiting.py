@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from enum import IntEnum
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -33,8 +33,6 @@ CHECK_S = 1.0  # Between two looks at the awaited members.
 LOG_INTERVAL_S_MIN = 10.0
 LOG_INTERVAL_S_MAX = 1800.0
 REMEDY_S = 3.0  # A shorter wait needs no explanation.
-
-T = TypeVar("T")
 
 
 class _Command(IntEnum):
@@ -72,11 +70,11 @@ class Waiting:
         """Have each wait for other members call `poll`, which may raise, as after a signal."""
         self._on_poll = poll
 
-    def with_node(self, work: Callable[[NodeProcess], T], result_type: Any) -> T:
+    def with_node[T](self, work: Callable[[NodeProcess], T], result_type: Any) -> T:
         """Like `on_rank_zero`, for work that needs the node."""
         return self.on_rank_zero(lambda: work(self._node), result_type)
 
-    def on_rank_zero(self, work: Callable[[], T], result_type: Any) -> T:
+    def on_rank_zero[T](self, work: Callable[[], T], result_type: Any) -> T:
         """Run `work`, which may call `until`, and return its result on all ranks.
 
         Raises:

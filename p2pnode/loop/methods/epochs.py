@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
 from types import FrameType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from torch.utils.data import IterableDataset
 
@@ -52,10 +52,8 @@ COPIES_WERE_LOCAL = with_hints(
 )
 WATCHED_BATCHES = 32  # More than a usual period of gradient accumulation.
 
-T = TypeVar("T")
 
-
-class Epoch(Generic[T]):
+class Epoch[T]:
     """The result of `Swarm.epoch`. Each iteration over it is one epoch."""
 
     def __init__(self, loader: Iterable[T], epochs: Epochs) -> None:
@@ -131,7 +129,7 @@ def _length_of(loader: object) -> int:
         return 0
     try:
         return len(loader)  # type: ignore[arg-type]
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return 0
 
 
@@ -191,7 +189,7 @@ class Epochs:
         self._warnings: set[str] = set()
         self._hook = ExitStack()
 
-    def wrap(self, loader: Iterable[T]) -> Epoch[T]:
+    def wrap[T](self, loader: Iterable[T]) -> Epoch[T]:
         """See `Swarm.epoch`."""
         if not (isinstance(loader, Iterable) or hasattr(loader, "__getitem__")):
             raise ConfigError(

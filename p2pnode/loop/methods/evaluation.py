@@ -39,5 +39,5 @@ class LocalEvaluation:
 def _to_float(loss: Any) -> float:
     try:
         return float(loss.item() if hasattr(loss, "item") else loss)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         raise invalid_value("loss", "expected the mean loss, as a single number") from None

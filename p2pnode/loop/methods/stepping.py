@@ -6,7 +6,6 @@ import math
 import time
 import warnings
 from enum import IntEnum, auto
-from typing import TypeVar
 
 from torch import Tensor
 
@@ -32,8 +31,6 @@ RUN_HAS_ENDED = with_hints(
     "warning: the other members have finished the run, so your further steps don't count",
     "end the training, so that the swarm closes and loads the final model",
 )
-
-T = TypeVar("T")
 
 
 class _Next(IntEnum):
@@ -181,7 +178,7 @@ class Stepper:
             return _Next.EXCHANGE
         return _Next.STOP if node.pace.has_run_ended and node.is_running else _Next.STEP
 
-    def mean(self, value: T, weight: float, *, caller: str) -> T:
+    def mean[T](self, value: T, weight: float, *, caller: str) -> T:
         """See `Swarm.mean`. Only the calls of the same `caller` match."""
         member = self._member
         ranks = member.loop.ranks

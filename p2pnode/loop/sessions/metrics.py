@@ -74,7 +74,7 @@ class ReportedMetrics:
 def _to_number(value: Any) -> float | None:
     try:
         return float(value.item() if hasattr(value, "item") else value)
-    except (TypeError, ValueError, RuntimeError, OverflowError):
+    except TypeError, ValueError, RuntimeError, OverflowError:
         return None
 
 

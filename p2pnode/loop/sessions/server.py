@@ -149,7 +149,7 @@ class LoopServer:
         """Wrap unexpected errors, for which `Connection.fail` would end the user's process."""
         try:
             return self.answer(request)
-        except (ConfigError, DiskError):
+        except ConfigError, DiskError:
             raise
         except Exception as error:
             name = type(request).__name__

@@ -65,7 +65,7 @@ class LoadWatch(StepHook):
         )
         samples = self._read_samples()
         is_rewritten = len(samples) == len(self._samples) and any(
-            map(_differ, self._samples, samples)
+            map(_differ, self._samples, samples, strict=True)
         )
         self.has_loaded |= is_replaced or is_rewritten or self._read_versions() != self._versions
 

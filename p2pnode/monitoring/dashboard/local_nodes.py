@@ -103,7 +103,7 @@ class LocalNodes:
             self._missed_polls[directory] = 0
         except NotRunning:
             self._statuses[directory] = self._stopped_statuses.get(directory)
-        except (ControlError, TimeoutError):
+        except ControlError, TimeoutError:
             self._missed_polls[directory] += 1
             if self._missed_polls[directory] > MAX_MISSED_POLLS:
                 self._statuses[directory] = self._stopped_statuses.get(directory)

@@ -157,7 +157,7 @@ class DashboardServer:
     async def _serve_action(self, request: web.Request) -> web.StreamResponse:
         try:
             action = json.loads(await request.text())
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             action = None
         if not isinstance(action, dict) or action.get("do") not in ACTIONS:
             return _error(400, "invalid action: expected pause, resume or invite")

@@ -57,7 +57,7 @@ def load(directory: Path) -> Keyring | None:
         ) from None
     try:
         return _parse(json.loads(remove_checksum(FILE, text)))
-    except (ValueError, KeyError, TypeError, AttributeError, ConfigError):
+    except ValueError, KeyError, TypeError, AttributeError, ConfigError:
         raise ConfigError(
             f"{path} is damaged",
             "restore it",

@@ -131,7 +131,7 @@ class LedgerJobs:
                 restore = RestoreSum(self._checkpoint_digest, (), discard_progress=True)
                 self._serve(await self._trainer.ask(restore))
                 return RolledBack()
-            result: LedgerEvent = await self._trainer.ask(job)  # type: ignore[arg-type]
+            result: LedgerEvent = await self._trainer.ask(job)
         except SumLost:
             return RolledBack()
         except DiskError as error:

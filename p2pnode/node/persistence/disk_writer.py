@@ -15,7 +15,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from p2pnode.errors import ConfigError
 from p2pnode.network.access.offline import note_addresses
@@ -25,8 +24,6 @@ from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.durable import is_full
 from p2pnode.storage.lock import InUseError
 from p2pnode.storage.store import Store
-
-T = TypeVar("T")
 
 RETRY_S_MIN = 0.5  # Doubled after each failure.
 RETRY_S_MAX = 30.0
@@ -111,7 +108,7 @@ class DiskWriter:
         await self.run(self.store.close)
         self._executor.shutdown(wait=False)
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` in the store's thread, and return its result."""
         return await asyncio.get_running_loop().run_in_executor(self._executor, work)
 

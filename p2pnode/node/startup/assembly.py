@@ -20,7 +20,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pnode.config.config import CUSTOM_LOOP, DEFAULT_TASK, Config
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE
@@ -89,7 +89,6 @@ from p2pnode.storage.store import Store
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 _Network = tuple[Transport, DailyDataCap]
 
 
@@ -522,7 +521,7 @@ class NodeBuilder:
         )
 
 
-def _start_task(work: Coroutine[Any, Any, T], stack: AsyncExitStack) -> asyncio.Task[T]:
+def _start_task[T](work: Coroutine[Any, Any, T], stack: AsyncExitStack) -> asyncio.Task[T]:
     """Run `work` concurrently, at most until `stack` is closed."""
     task = asyncio.create_task(work)
 

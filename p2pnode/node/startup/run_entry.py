@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import file_digest, sha256
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from p2pnode.config.config import Config, command
 from p2pnode.errors import ConfigError, ErrorCode, split_hints, with_hints
@@ -106,8 +106,6 @@ FETCH_RETRY_S = 1.0
 ROLLBACK_POLL_S = 1.0
 # A refusal must persist, because a member that stops during the handshake also seems to refuse.
 REFUSED_S_MIN = 2.0
-
-T = TypeVar("T")
 
 
 def _log(line: str, /, *hints: str) -> None:
@@ -578,7 +576,7 @@ class RunEntry:
         if order.run:
             await self._on_disk(partial(save_rollback, self.run, order))
 
-    async def _on_disk(self, work: Callable[[], T]) -> T:
+    async def _on_disk[T](self, work: Callable[[], T]) -> T:
         try:
             return await self._disk.run(work)
         except OSError as error:

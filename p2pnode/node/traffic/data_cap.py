@@ -83,7 +83,7 @@ class DailyCount:
             if day in (saved["day"], saved["day"] - 1):
                 used = max(0, int(saved["used"]))
                 day = int(saved["day"])
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             pass  # The note is missing or invalid.
         return cls(limit, day, used)
 

@@ -18,7 +18,7 @@ from p2pnode.ipc.messages import Ready, RestoreResult, Start, TrainerSettings
 from p2pnode.node.trainers.client import LedgerContents
 from p2pnode.node.trainers.entry_ranges import restore_requests
 from p2pnode.node.trainers.serializer import RequestSerializer
-from p2pnode.protocols.api.jobs import Fingerprint, Request, Result
+from p2pnode.protocols.api.jobs import Fingerprint, Request
 from p2pnode.protocols.ledger.settings import entry_code
 
 LOOP_ENDED = "the training loop has ended; steps since the last checkpoint are lost"
@@ -52,7 +52,7 @@ class LoopChannel:
         finally:
             self.end_requests()
 
-    async def exchange(self, request: Request[Result]) -> Result:
+    async def exchange[Result](self, request: Request[Result]) -> Result:
         """Send a request, and return its result. Only one may be under way."""
         if not self.is_open:
             raise LoopEnded(LOOP_ENDED)
@@ -113,7 +113,7 @@ class AttachedLoop:
         self._code = ready.code
         return ready
 
-    async def ask(self, request: Request[Result]) -> Result:
+    async def ask[Result](self, request: Request[Result]) -> Result:
         """See `TrainerClient.ask`."""
         result: Result = await self._requests.run(self._channel.exchange(request))
         return result

@@ -31,7 +31,7 @@ from p2pnode.ipc.codec import (
 )
 from p2pnode.ipc.processes import child_environment, python_executable
 from p2pnode.ipc.watchdog import SLICE_S, HangDetector
-from p2pnode.protocols.api.jobs import Request, Result
+from p2pnode.protocols.api.jobs import Request
 from p2pnode.signals import PARENT_SIGNAL
 
 STOP_S_MAX = 2.0  # From SIGKILL to the end of the process. Only a stuck driver takes longer.
@@ -124,7 +124,7 @@ class ChildProcess:
         """Send a request without waiting for an answer."""
         self.writer.write(encode_request(request))
 
-    async def ask(self, request: Request[Result], hang_detector: HangDetector) -> Result:
+    async def ask[Result](self, request: Request[Result], hang_detector: HangDetector) -> Result:
         """Send a request and return its result.
 
         Raises:
@@ -135,7 +135,7 @@ class ChildProcess:
             # Don't drain the writer: waiting for room would need a timeout of its own.
             self.send(request)
             answer = await self._read_answer(type(request), hang_detector)
-        except (asyncio.IncompleteReadError, OSError):
+        except asyncio.IncompleteReadError, OSError:
             await self.close()
             raise CrashError(_describe_exit(self.process.returncode) + self.final_trace) from None
         except BaseException:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from p2pnode.ipc.messages import Ready, RestoreResult
-from p2pnode.protocols.api.jobs import Request, Result
+from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.merkle import Digest
 
@@ -42,7 +42,7 @@ class TrainerClient(Protocol):
     async def start(self) -> Ready:
         """Load the task."""
 
-    async def ask(self, request: Request[Result]) -> Result:
+    async def ask[Result](self, request: Request[Result]) -> Result:
         """Carry out one request. It runs to its end even if the caller is cancelled.
 
         Raises:

@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import Awaitable
 from typing import Any
 
-from p2pnode.protocols.api.jobs import Result
-
 
 class RequestSerializer:
     """Runs requests in order. A cancelled caller never leaves a request half done."""
@@ -21,7 +19,7 @@ class RequestSerializer:
         """True if any work has not ended yet."""
         return bool(self._tasks)
 
-    async def run(self, work: Awaitable[Result]) -> Result:
+    async def run[Result](self, work: Awaitable[Result]) -> Result:
         """Return the result of `work`, which starts after all earlier work and runs to its end."""
 
         async def in_turn() -> Result:
@@ -33,7 +31,8 @@ class RequestSerializer:
         task.add_done_callback(self._tasks.discard)
         # Retrieve the exception even if the caller is gone, or asyncio would log it.
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
-        return await asyncio.shield(task)
+        await asyncio.wait((task,))
+        return task.result()
 
     async def finish(self) -> None:
         """Wait until all work has ended."""

@@ -44,7 +44,7 @@ from p2pnode.node.trainers.child import ChildProcess, CrashError
 from p2pnode.node.trainers.client import LedgerContents
 from p2pnode.node.trainers.entry_ranges import restore_requests
 from p2pnode.node.trainers.serializer import RequestSerializer
-from p2pnode.protocols.api.jobs import Merged, ModelTrained, Request, Result, TakeSteps
+from p2pnode.protocols.api.jobs import Merged, ModelTrained, Request, TakeSteps
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.storage.durable import temporary_path
 
@@ -114,7 +114,7 @@ class TrainerSupervisor:
         """Start the process and load the task. Raises ConfigError if the task is invalid."""
         return await self._requests.run(self._retry_after_crashes("start", self._replace_child))
 
-    async def ask(self, request: Request[Result]) -> Result:
+    async def ask[Result](self, request: Request[Result]) -> Result:
         """See `TrainerClient.ask`. This starts a child if there is none."""
         if isinstance(request, Predict):
             if self._is_in_part and self._child is not None:
@@ -141,7 +141,7 @@ class TrainerSupervisor:
         await self._close_child()
         await self._requests.finish()
 
-    async def _ask_unless_restarting(self, request: Request[Result]) -> Result:
+    async def _ask_unless_restarting[Result](self, request: Request[Result]) -> Result:
         """Carry out a request whose caller can't wait for a new child. It is never repeated."""
         restarting = TrainerError(
             "the training process is restarting",
@@ -170,7 +170,7 @@ class TrainerSupervisor:
             answer.cancel()
             crash.cancel()
 
-    async def _retry_after_crashes(
+    async def _retry_after_crashes[Result](
         self, name: str, work: Callable[[], Awaitable[Result]], path: Path | None = None
     ) -> Result:
         """Run `work`, and repeat it after each crash. `path` is a file that it writes."""
@@ -215,7 +215,7 @@ class TrainerSupervisor:
             for leftover in leftovers:
                 leftover.unlink(missing_ok=True)
 
-    async def _attempt(self, request: Request[Result]) -> Result:
+    async def _attempt[Result](self, request: Request[Result]) -> Result:
         """Carry out a request with one child."""
         if self._child is None:
             await self._replace_child()
@@ -226,7 +226,7 @@ class TrainerSupervisor:
         self._record_result(request, result)
         return result
 
-    async def _ask(self, request: Request[Result]) -> Result:
+    async def _ask[Result](self, request: Request[Result]) -> Result:
         assert self._child is not None, "it was launched"
         is_sparse = self._last is not None and self._last.mode == "sparse"
         self._is_in_part = is_sparse and isinstance(request, TakeSteps)
@@ -271,7 +271,7 @@ class TrainerSupervisor:
             last = (self._blobs / self._last.digest.hex(), self._last.steps)
         try:
             ready = await self._ask(Start(settings, self._blobs, self._modules, last))
-        except (ConfigError, DiskError):
+        except ConfigError, DiskError:
             await self._close_child()
             raise
         if self._last is not None and ready.digest != self._last.digest:
@@ -304,7 +304,7 @@ class TrainerSupervisor:
             result = await self._ask(restore)
             for part in parts:
                 await self._ask(part)
-        except (ConfigError, DiskError):
+        except ConfigError, DiskError:
             await self._close_child()  # It must not continue with a different sum.
             raise
         return result

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -72,8 +72,6 @@ from p2pnode.tasks.training.rng_state import RandomStream, make_rng
 from p2pnode.tasks.training.signals import make_signals
 from p2pnode.tasks.training.step_sizes import config_entries, find_config
 from p2pnode.user_code.task_names import BUILT_IN
-
-Round = TypeVar("Round", ModelTrained, StepsTaken)
 
 LOSS_REPLACED = with_hints(
     "training with plain cross-entropy, because BalancedCrossEntropy defeats the drift "
@@ -358,7 +356,7 @@ class TaskSession(Session):
             )
         return self._setup
 
-    def _add_local_details(self, result: Round) -> Round:
+    def _add_local_details[Round: (ModelTrained, StepsTaken)](self, result: Round) -> Round:
         """Complete a learner's result with the facts that it may have no access to."""
         if isinstance(self.local, DpSgdSteps) and math.isfinite(result.loss):
             result = replace(result, loss=self.local.last_loss)

@@ -53,6 +53,6 @@ def have_same_structure(first: Any, second: Any) -> bool:
         return (
             isinstance(second, list | tuple)
             and len(first) == len(second)
-            and all(map(have_same_structure, first, second))
+            and all(map(have_same_structure, first, second, strict=True))
         )
     return True

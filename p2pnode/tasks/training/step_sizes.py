@@ -94,7 +94,7 @@ def calibrate_task(
         beat()
         try:
             return loss()
-        except (LossError, ValueError, RuntimeError):  # Such as sampling from overflowed logits.
+        except LossError, ValueError, RuntimeError:  # Such as sampling from overflowed logits.
             return math.nan
 
     losses = []

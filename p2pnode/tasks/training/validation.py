@@ -50,7 +50,9 @@ def _sample_losses(loss: Any, outputs: Tensor, targets: Tensor) -> Tensor:
         losses: Tensor = unreduced(outputs, targets)
         if losses.numel() == len(outputs):
             return losses
-    return torch.stack(list(map(loss, torch.split(outputs, 1), torch.split(targets, 1))))
+    return torch.stack(
+        list(map(loss, torch.split(outputs, 1), torch.split(targets, 1), strict=False))
+    )
 
 
 class TaskValidation(Validation):

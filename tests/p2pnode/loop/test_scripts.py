@@ -228,6 +228,6 @@ def accuracy_at(directory: Path) -> float | None:
     """Return the accuracy that the node reports, or None if there is no node or evaluation yet."""
     try:
         found: float | None = ask(directory, {"do": "status"})["test_accuracy"]
-    except (NotRunning, KeyError):  # it is starting
+    except NotRunning, KeyError:  # it is starting
         return None
     return found

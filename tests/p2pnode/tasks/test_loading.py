@@ -294,8 +294,7 @@ def test_rejects_an_unknown_task_name(spec: str, detail: str) -> None:
         ("def make_task(shard):\n    raise SystemExit\n", r"in .*task.py, line 2: SystemExit"),
         (
             "def make_task(shard): ...\n\0",
-            # Before Python 3.11.4, this is a ValueError.
-            "Error: source code string cannot contain null bytes",
+            "SyntaxError: source code string cannot contain null bytes",
         ),
         (
             "import json\ndef make_task(shard):\n    return json.loads('[')\n",

@@ -100,7 +100,7 @@ def test_ledgers_conflict_only_if_entries_cannot_merge_them(
 ) -> None:
     first = ledger_with(ours)
     second = ledger_with(theirs)
-    is_mergeable = all(map(can_merge, ours, theirs))
+    is_mergeable = all(map(can_merge, ours, theirs, strict=False))
     # A fork may show only on the node that has the longer branch.
     assert is_mergeable == (
         difference(first, second).is_reachable and difference(second, first).is_reachable

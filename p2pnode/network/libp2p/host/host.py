@@ -48,7 +48,7 @@ import math
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 from google.protobuf.message import DecodeError, Message
@@ -140,7 +140,6 @@ ANSWER_S_MAX = 10.0  # For a peer to respond to a request, or to dial back.
 CLOSE_S_MAX = 1.0
 REASON_CHARACTERS_MAX = 200  # An error's text may come from the peer.
 
-M = TypeVar("M", bound=Message)
 log = logging.getLogger(__name__)
 
 
@@ -535,7 +534,7 @@ async def temporary_stream(
             await stream.reset()
 
 
-async def read_message(
+async def read_message[M: Message](
     stream: INetStream, message_type: type[M], bytes_max: int = MESSAGE_BYTES_MAX
 ) -> M:
     """Read a length-prefixed protobuf message. The caller sets the deadline. Raises `FAULTS`."""
@@ -547,7 +546,7 @@ async def write_message(stream: INetStream, message: Message) -> None:
     await stream.write(encode_varint_prefixed(message.SerializeToString()))
 
 
-async def request_response(
+async def request_response[M: Message](
     connection: SwarmConn,
     protocol: TProtocol,
     request: Message | None,

@@ -72,5 +72,5 @@ def verify_payload(payload: bytes, peer: ID, *, signed: bytes) -> None:
         if not isinstance(key, rsa.RSAPublicKey):
             raise ValueError("its key is neither an Ed25519 nor an RSA key")
         key.verify(proof.identity_sig, signed, padding.PKCS1v15(), SHA256())
-    except (InvalidSignature, UnsupportedAlgorithm):
+    except InvalidSignature, UnsupportedAlgorithm:
         raise ValueError("its signature is invalid") from None

@@ -18,12 +18,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar, TypeVarTuple
 
 import trio
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 START_S_MAX = 30.0  # trio starts in milliseconds.
 
@@ -48,7 +44,7 @@ class Mailbox:
         self._messages: deque[Callable[[], object]] = deque()
         self._scheduled = False
 
-    def post(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
+    def post[*Ts](self, function: Callable[[*Ts], object], *args: *Ts) -> None:
         """Queue `function(*args)` without blocking. It is dropped if the reader has stopped."""
         self._messages.append(partial(function, *args))
         if not self._scheduled:
@@ -116,7 +112,7 @@ class TrioThread:
             self._ready.set_result(None)
             await trio.sleep_forever()
 
-    def post(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
+    def post[*Ts](self, function: Callable[[*Ts], object], *args: *Ts) -> None:
         """Schedule `function(*args)` in the trio thread. Its exceptions are logged.
 
         Raises:
@@ -136,7 +132,7 @@ class TrioThread:
         except trio.RunFinishedError:
             raise BridgeClosed("the trio thread has stopped") from None
 
-    async def call(self, function: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
+    async def call[*Ts, T](self, function: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
         """Run an async function in the trio thread, and return its result or raise its exception.
 
         If the awaiting task is cancelled, the trio task is cancelled too, and this waits until it
@@ -171,7 +167,7 @@ class TrioThread:
         self.post(spawn)
         result = asyncio.wrap_future(done)
         try:
-            return await asyncio.shield(result)
+            await asyncio.wait([result])
         except asyncio.CancelledError:
             if not result.done():
                 with suppress(BridgeClosed):
@@ -183,6 +179,7 @@ class TrioThread:
             # Mark the exception as retrieved. The cancellation takes precedence.
             result.exception()
             raise
+        return result.result()
 
     async def stop(self, seconds: float) -> None:
         """Cancel everything in the thread and wait for it to end. This may be called again.
@@ -200,5 +197,5 @@ class TrioThread:
         with suppress(BridgeClosed):
             self.post(self._nursery.cancel_scope.cancel)
         async with asyncio.timeout(seconds):
-            await asyncio.shield(asyncio.wrap_future(self._done))
+            await asyncio.wait((asyncio.wrap_future(self._done),))
         self._thread.join(seconds)

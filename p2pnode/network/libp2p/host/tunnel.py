@@ -236,7 +236,7 @@ async def _request_tunnel(stream: trio.SocketStream, proxy: Proxy, destination: 
             if event is h11.NEED_DATA:
                 # Read single bytes, because whatever follows the headers is the peer's.
                 http.receive_data(bytes(await stream.receive_some(1)))
-    except (h11.ProtocolError, trio.BrokenResourceError):
+    except h11.ProtocolError, trio.BrokenResourceError:
         raise ProxyFailure(proxy, ProxyFault.NO_TUNNEL, "no valid HTTP response") from None
     return event.status_code
 

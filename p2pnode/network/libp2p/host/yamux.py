@@ -478,7 +478,7 @@ class SafeYamux(Yamux):
         try:
             while self._queued_responses:  # More may be queued during the write.
                 await self._write_frame(b"")
-        except (IOException, RawConnError):
+        except IOException, RawConnError:
             # The reader will notice this too.
             log.debug("a connection broke before its last answers were written")
         finally:
@@ -497,7 +497,7 @@ class SafeYamux(Yamux):
             raw: Any = self.session.raw  # A `SafeTCP` connection, unless it is relayed.
             sock: socket.socket = raw.stream.stream.socket
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, offset + 4)
-        except (AttributeError, OSError):  # The connection is relayed or closed.
+        except AttributeError, OSError:  # The connection is relayed or closed.
             return None
         if len(info) != offset + 4:
             return None

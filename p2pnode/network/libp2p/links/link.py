@@ -305,7 +305,7 @@ class PeerLink:
             self.abort(str(error))
         except trio.TooSlowError:
             self.abort(LinkFailure.FRAME_TIMEOUT)
-        except (IOException, OSError):
+        except IOException, OSError:
             self.abort(LinkFailure.CONNECTION_LOST)
         except Exception:
             log.exception("a link failed")

@@ -246,6 +246,6 @@ def _encode_address(address: str) -> bytes:
         address = location
     try:
         encoded: bytes = Multiaddr(address).to_bytes()
-    except (MultiaddrError, ValueError):
+    except MultiaddrError, ValueError:
         return b""
     return encoded

@@ -240,7 +240,7 @@ async def open_simultaneously(
         while True:
             try:
                 raw = await dial_from(tcp, address, port=port, initiator=initiator)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 await trio.sleep(RETRY_S)
             else:
                 connections.append(raw)

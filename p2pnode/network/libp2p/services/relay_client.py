@@ -21,7 +21,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -77,7 +77,6 @@ _ADDRESS_FAMILIES = {
     "dns6": socket.AF_INET6,
 }
 
-S = TypeVar("S", socket.socket, trio.socket.SocketType)
 Endpoint = tuple[str, int]  # An IPv4 address and a port.
 
 log = logging.getLogger(__name__)
@@ -288,7 +287,7 @@ class RelayClient:
             self._inbound_circuits -= 1
 
 
-def share_port(sock: S) -> S:
+def share_port[S: (socket.socket, trio.socket.SocketType)](sock: S) -> S:
     """Allow several sockets to bind the port that `sock` will be bound to."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)

@@ -127,7 +127,7 @@ async def plaintext_from_us(swarm: Swarm, times: int) -> list[str]:
             while asked := await reader.readuntil(b"\n"):
                 known = asked[1:].strip() in (b"/multistream/1.0.0", b"/plaintext/2.0.0")
                 writer.write(asked if known else line("na"))
-        except (asyncio.IncompleteReadError, OSError):
+        except asyncio.IncompleteReadError, OSError:
             writer.close()
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)

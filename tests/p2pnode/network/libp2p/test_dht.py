@@ -9,7 +9,7 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
@@ -50,7 +50,6 @@ from tests.support.errors import raises
 from tests.support.transports import growing_timeouts
 from tests.support.waiting import COME_S, NEVER_S, until
 
-T = TypeVar("T")
 KEY = b"r" * 20
 OTHER = b"o" * 20
 LIMITS = KadLimits()
@@ -233,7 +232,7 @@ class Package:
                 await self._end.wait()
             await self.host.close()
 
-    def call(self, work: Callable[[], Awaitable[T]]) -> T:
+    def call[T](self, work: Callable[[], Awaitable[T]]) -> T:
         return trio.from_thread.run(work, trio_token=self._token)
 
     def close(self) -> None:

@@ -77,6 +77,15 @@ async def test_timeout_and_repeated_cancellation_wait_for_trio_to_unwind(
     assert steps == ["unwound", "unwound"]
 
 
+async def test_cancelled_call_logs_nothing(
+    bridge: TrioThread, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await bridge.call(trio.sleep_forever)
+    assert not caplog.records
+
+
 async def test_call_cancelled_by_trio_raises_bridge_closed(bridge: TrioThread) -> None:
     async def give_up() -> None:
         with trio.CancelScope() as scope:

@@ -24,6 +24,7 @@ from tests.support.transports import seed
 from tests.support.upnp_router import FakeRouter
 from tests.support.waiting import COME_S
 
+pytest.importorskip("miniupnpc")
 pytestmark = pytest.mark.realtime
 
 

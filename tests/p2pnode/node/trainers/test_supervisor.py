@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -24,7 +23,8 @@ from p2pnode.node.trainers.supervisor import TrainerSupervisor
 from p2pnode.protocols.api.jobs import TrainModel
 from tests.support.errors import raises
 from tests.support.plain_process import PlainProcess
-from tests.support.waiting import COME_S
+from tests.support.processes import alive
+from tests.support.waiting import COME_S, wait_for
 
 TELL = """
 import os, pathlib, signal, time
@@ -314,13 +314,12 @@ def test_the_child_dies_with_its_parent(tmp_path: Path) -> None:
         assert parent.stdout is not None
         pid = int(parent.stdout.readline())  # nothing else was printed there
         (tmp_path / "fifo").read_bytes()
-        watch = os.pidfd_open(pid)
         parent.kill()
-        ended, _, _ = select.select([watch], [], [], COME_S)
-        os.close(watch)
-        if not ended:
+    try:
+        wait_for(lambda: not alive(pid), "the child's end")
+    finally:
+        if alive(pid):
             os.kill(pid, signal.SIGKILL)
-    assert ended
 
 
 def test_task_file_that_starts_a_node_is_refused(tmp_path: Path) -> None:

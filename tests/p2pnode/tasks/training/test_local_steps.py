@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 import threading
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -222,7 +223,6 @@ class Rows(Dataset[tuple[Tensor, int]]):
 
 
 def _is_150(index: int) -> bool:
-    """Unlike a lambda, this can be sent to a worker."""
     return index == 150
 
 
@@ -252,6 +252,14 @@ def test_workers_change_nothing_but_speed() -> None:
     for parameter, other in zip(alone.model.parameters(), helped.model.parameters(), strict=True):
         assert torch.equal(parameter, other)
     let_workers_go(helped)
+
+
+@pytest.mark.realtime
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, workers are spawned")
+def test_workers_read_data_that_cannot_be_pickled() -> None:
+    local = steps_of(task(train_data=Rows(lambda index: False), workers=1))
+    assert math.isfinite(local.learn(3, 0))
+    let_workers_go(local)
 
 
 def test_unreadable_data_fails_the_round() -> None:
