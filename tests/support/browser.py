@@ -149,7 +149,8 @@ async def browser() -> AsyncIterator[Page]:
         finally:
             if process.returncode is None:
                 process.kill()
-            await process.wait()
+            # Unlike `wait`, this lasts until the browser's helpers have closed the pipe too.
+            await process.communicate()
 
 
 async def _answer(socket: aiohttp.ClientWebSocketResponse, number: int) -> dict[str, Any]:

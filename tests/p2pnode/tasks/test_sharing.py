@@ -67,7 +67,10 @@ def test_rejects_an_invalid_share(share: object, detail: str) -> None:
     [
         pytest.param(lambda model: torch.compile(model, backend="eager"), marks=pytest.mark.long),
         nn.DataParallel,
-        torch.jit.script,
+        pytest.param(
+            lambda model: torch.jit.script(model),
+            marks=pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="torch removed it"),
+        ),
     ],
 )
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
