@@ -229,6 +229,7 @@ def test_a_known_optimizer_is_corrected_inside_a_wrapper(model: Slope, hook: Opt
 
 @pytest.mark.quality
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method`")
+@pytest.mark.skipif(torch.__version__ < "2.10", reason="it can't compile on Python 3.14")
 def test_a_compiled_step_is_not_corrected(model: Slope, hook: OptimizerHook) -> None:
     optimizer = SGD(model.parameters(), RATE)
     step = torch.compile(optimizer.step, backend="eager")

@@ -43,7 +43,7 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.runner.session import TaskSession
 from tests.support.errors import raises
-from tests.support.waiting import COME_S
+from tests.support.waiting import COME_S, until
 
 LARGE = "tests.support.tasks:make_large_task"  # 400 kB
 ME, OTHER = (log_id(PeerId(letter * 32), 0) for letter in (b"m", b"o"))
@@ -314,7 +314,7 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
     assert (trainer.pid, trainer.restarts, caplog.text) == (pid, 0, "")
     os.kill(pid_of(trainer), signal.SIGSTOP)
     asked = asyncio.create_task(trainer.ask(WriteCheckpoint(tmp_path / "d.safetensors", {})))
-    await asyncio.sleep(0)
+    await until(trainer._requests._lock.locked, "the request's turn")
     await asyncio.to_thread((tmp_path / ".d.safetensors.tmp").write_bytes, b"half of it")
     await trainer.stop()
     with raises(ErrorCode.TRAINER_STOPPED):
