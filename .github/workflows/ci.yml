@@ -50,6 +50,12 @@ jobs:
         name: Install micromamba, which provides Kubo
         uses: mamba-org/setup-micromamba@v2
 
+      - if: inputs.suite == '--third-party'
+        name: Install Node.js, which runs js-libp2p
+        uses: actions/setup-node@v5
+        with:
+          node-version: 26
+
       # System packages, network namespaces and small file systems need root.
       - if: env.IS_FULL == 'true'
         run: sudo env "PATH=$PATH" .ci/run ${{ inputs.suite || '--full' }}

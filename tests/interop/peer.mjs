@@ -1,6 +1,5 @@
 // A js-libp2p node that dials a p2pnode daemon, pings it, hears its identify, says what it found as one line of JSON, and stays
 // until its stdin closes, so that the daemon can ping it back. Usage: node peer.mjs MULTIADDR
-import './polyfill.mjs'
 import { noise } from '@chainsafe/libp2p-noise'
 import { yamux } from '@chainsafe/libp2p-yamux'
 import { identify } from '@libp2p/identify'

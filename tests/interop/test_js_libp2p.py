@@ -27,7 +27,7 @@ from tests.support.processes import plain_daemon
 from tests.support.waiting import COME_S, wait_for
 
 HERE = Path(__file__).parent
-NODE_MAJOR_MIN = 20  # js-libp2p 3 with polyfill.mjs
+NODE_MAJOR_MIN = 26
 INSTALL_S_MAX = 120.0  # 116 small packages: 5 to 10 s
 # The only protocols that are advertised to non-members.
 PUBLIC = {"/ipfs/id/1.0.0", "/ipfs/ping/1.0.0"}
@@ -42,9 +42,9 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ["node", "--version"], capture_output=True, text=True, check=True, timeout=COME_S
     ).stdout.strip()
     if int(re.findall(r"\d+", version)[0]) < NODE_MAJOR_MIN:
-        pytest.skip(f"js-libp2p needs Node.js {NODE_MAJOR_MIN}, this is {version}")
+        pytest.skip(f"these tests need Node.js {NODE_MAJOR_MIN}, this is {version}")
     directory = tmp_path_factory.mktemp("js")
-    for name in ("package.json", "package-lock.json", "peer.mjs", "polyfill.mjs"):
+    for name in ("package.json", "package-lock.json", "peer.mjs"):
         shutil.copy(HERE / name, directory)
     options = (
         "--no-audit",
