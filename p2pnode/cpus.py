@@ -19,11 +19,7 @@ THREAD_VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS")
 
 def usable_cpus() -> int:
     """Return the tightest limit among affinity, cgroup quotas and SLURM's allocation."""
-    if hasattr(os, "sched_getaffinity"):
-        limits = [len(os.sched_getaffinity(0))]
-    else:
-        limits = [os.cpu_count() or 1]
-    limits += _quotas()
+    limits = [os.process_cpu_count() or 1, *_quotas()]
     # Not every cluster enforces its allocations.
     if allocated := _count_in("SLURM_CPUS_PER_TASK", "SLURM_CPUS_ON_NODE"):
         limits.append(allocated)

@@ -6,7 +6,6 @@ proxy would hide both. Each host is a network namespace with a TUN device, which
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import heapq
 import itertools
@@ -23,7 +22,6 @@ from dataclasses import dataclass
 INTERFACE = "emulated"
 BYTES_PER_MBIT = 125_000
 
-CLONE_NEWNET = 0x40000000
 TUN_SET_INTERFACE = 0x400454CA  # linux/if_tun.h: TUNSETIFF
 TUN_FLAGS = 0x5001  # IFF_TUN, IFF_NO_PI and IFF_VNET_HDR
 
@@ -52,8 +50,7 @@ def address_of(host: int) -> str:
 
 def enter_namespace(host: int) -> int:
     """Move this thread and its future children to a new host, and return its TUN device."""
-    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
-        raise OSError(ctypes.get_errno(), "cannot create a network namespace")
+    os.unshare(os.CLONE_NEWNET)
     device = os.open("/dev/net/tun", os.O_RDWR)
     fcntl.ioctl(device, TUN_SET_INTERFACE, struct.pack("16sH22x", INTERFACE.encode(), TUN_FLAGS))
     fcntl.ioctl(device, TUN_SET_OFFLOAD, CHECKSUM_AND_SEGMENTATION)

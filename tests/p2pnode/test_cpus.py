@@ -22,7 +22,7 @@ def v1_quota(directory: str, quota_us: int) -> dict[str, str]:
 
 @pytest.fixture(autouse=True)
 def large_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(64)), raising=False)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 64)
     monkeypatch.setattr(cpus, "CGROUP_ROOT", tmp_path)
     monkeypatch.setattr(cpus, "OWN_CGROUPS", tmp_path / "own")
     for variable in (*cpus.THREAD_VARIABLES, "SLURM_CPUS_PER_TASK", "SLURM_CPUS_ON_NODE"):

@@ -6,7 +6,6 @@ only the proxy can resolve `PUBLIC_NAME`.
 
 from __future__ import annotations
 
-import ctypes
 import os
 import shlex
 import shutil
@@ -20,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import nat_lab
-from tests.support.namespaces import CLONE_NEWNET, shell
+from tests.support.namespaces import shell
 from tests.support.nat_lab import PUBLIC, Place
 from tests.support.waiting import wait_for
 
@@ -77,18 +76,17 @@ class Hospital:
     @contextmanager
     def being_outside(self) -> Iterator[None]:
         """Leave the ward and its proxy variables. Transports that start here stay outside."""
-        libc = ctypes.CDLL(None, use_errno=True)
         with (
             open("/proc/thread-self/ns/net") as ward,
             open(f"/proc/{self.outside.pid}/ns/net") as outside,
             pytest.MonkeyPatch.context() as patch,
         ):
             unset_proxy_variables(patch)
-            assert libc.setns(outside.fileno(), CLONE_NEWNET) == 0
+            os.setns(outside, os.CLONE_NEWNET)
             try:
                 yield
             finally:
-                assert libc.setns(ward.fileno(), CLONE_NEWNET) == 0
+                os.setns(ward, os.CLONE_NEWNET)
 
 
 @contextmanager

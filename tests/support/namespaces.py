@@ -2,31 +2,26 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import subprocess
 from collections.abc import Iterator
 
 import pytest
 
-CLONE_NEWNET = 0x40000000
-
 
 @pytest.fixture
 def namespace() -> Iterator[None]:
     """Move this thread to a loopback-only network, so that no multicast enters or leaves."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    before = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
-    try:
-        if libc.unshare(CLONE_NEWNET) != 0:
-            pytest.skip(f"no right to make a network namespace ({os.strerror(ctypes.get_errno())})")
+    with open("/proc/thread-self/ns/net") as before:
+        try:
+            os.unshare(os.CLONE_NEWNET)
+        except OSError as error:
+            pytest.skip(f"no right to make a network namespace ({error.strerror})")
         try:
             subprocess.run(("ip", "link", "set", "lo", "up"), check=True)
             yield
         finally:
-            assert libc.setns(before, CLONE_NEWNET) == 0
-    finally:
-        os.close(before)
+            os.setns(before, os.CLONE_NEWNET)
 
 
 def shell(line: str) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import os
 import random
 import socket
@@ -34,8 +33,8 @@ from p2pnode.network.discovery.mdns import (
 )
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 from tests.support.cpu import slowdown
-from tests.support.namespaces import CLONE_NEWNET, shell
 from tests.support.namespaces import namespace as namespace
+from tests.support.namespaces import shell
 from tests.support.waiting import COME_S, NEVER_S, until
 
 RENDEZVOUS = b"r" * 20
@@ -127,12 +126,11 @@ async def test_announcement_interoperates_with_py_libp2p(namespace: None) -> Non
         speaker.register()
         return zeroconf, PeerListener(PeerStore(), zeroconf, SERVICE, name), speaker
 
-    libc = ctypes.CDLL(None)
     loop = asyncio.get_running_loop()
     here = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
 
     def in_our_network() -> tuple[Any, ...]:
-        assert libc.setns(here, CLONE_NEWNET) == 0
+        os.setns(here, os.CLONE_NEWNET)
         return start_libp2p()
 
     async with on_air(1) as alice:
