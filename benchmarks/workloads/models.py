@@ -76,12 +76,6 @@ def autoencoder(*, side: int = IMAGE_SIDE, width: int = 32) -> nn.Module:
     )
 
 
-def wide_mlp() -> nn.Module:
-    """Return an MLP with a million parameters."""
-    hidden = nn.Linear(IMAGE_SIDE**2, 4832)
-    return nn.Sequential(nn.Flatten(), hidden, nn.ReLU(), nn.Linear(4832, CLASSES))
-
-
 def character_model(*, width: int = 80) -> nn.Module:
     """Return a model that predicts the next character."""
     return nn.Sequential(

@@ -127,20 +127,6 @@ def _niid_bench(classes: int) -> Workload:
     )
 
 
-def _timed(links: Links) -> Workload:
-    return Workload(
-        title="three sites, 1 M parameters, steps of 0.5 s",
-        recipe=replace(epochs.MLP, model=models.wide_mlp, epochs=2),
-        sites=partial(sites.by_class, members=3),
-        batches=Batches.REPEATED,
-        shares_gradients=True,
-        step_s=0.5,
-        slowness=[1.0],
-        links=links,
-        seeds=[],
-    )
-
-
 def _on_home_links(step_s: float) -> Workload:
     return replace(
         SHORT["three-epochs"],
@@ -162,7 +148,5 @@ WORKLOADS = {
     },
     "niid-1-class": _niid_bench(classes=1),
     "niid-2-classes": _niid_bench(classes=2),
-    "time-20-mbit": _timed(Links()),  # With `--real`, it runs on loopback.
     "time-resnet18": _on_home_links(0.3),
-    "time-100-mbit": _timed(Links(mbit=[100])),
 }

@@ -190,12 +190,6 @@ HONEST = {
         change=_inverted,
     ),
 }
-HONEST["changing-accepted"] = replace(
-    HONEST["changing"],
-    title="`changing`, with `on_data_change` set to accept",
-    config={"sparse.on_data_change": "accept"},
-    seeds=[],
-)
 
 _mistake = partial(_workload, has_culprit=True, recipe=ADAM, sites=_digits(Split.SIMILAR, FOUR))
 _refused = partial(_mistake, spare_members=1, patience_s=REFUSAL_PATIENCE_S)
