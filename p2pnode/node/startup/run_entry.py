@@ -247,8 +247,11 @@ class RunEntry:
 
     @property
     def may_be_stale(self) -> bool:
-        """False if no peer has updates yet. A guest daemon may have guessed the id of their run."""
-        return self.has_leader or self.is_resumed or not (self._is_loop or self._is_creator)
+        """False if no peer has updates yet."""
+        if self.has_leader or self.is_resumed:
+            return True
+        # A guest daemon may have guessed the id of a run that its peers have begun.
+        return not (self._is_loop or self._is_creator)
 
     @property
     def repeats_setup_check(self) -> bool:

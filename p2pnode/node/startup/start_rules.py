@@ -293,11 +293,13 @@ class _Start:
         if self._decide_offline() is not None:
             return False
         run = self.previous
-        if run is None or run.is_closed or not self._stored.has_weights or self._attempt:
-            return True
-        # A guest that has met nobody may have guessed the run, or its weights.
-        has_guessed = run.state is RunState.ALONE and self._stored.is_guest
-        return has_guessed or self._is_rolled_back(run) or not self._stated.continue_finished
+        if run is None or run.is_closed or not self._stored.has_weights:
+            return True  # There is nothing to resume, and the others may have begun a run.
+        if self._attempt or self._is_rolled_back(run):
+            return True  # The others may have entered the run that replaces the stored run.
+        if run.state is RunState.ALONE and self._stored.is_guest:
+            return True  # A guest that has met nobody may have guessed the run, or its weights.
+        return not self._stated.continue_finished  # The others may have finished the run.
 
     def _check_steps(self, run: Run) -> ConfigError | None:
         """Refuse a number of steps that does not fit the stored run."""
@@ -366,8 +368,10 @@ class _Start:
         """Return True if all others have left a run that this member's user has not identified."""
         own = self.notice
         stated = self._stated
-        if self.previous is None or not own.is_shared or own.name or stated.has_checkpoint:
-            return False
+        if self.previous is None or not own.is_shared:
+            return False  # It has no partners that could leave.
+        if own.name or stated.has_checkpoint:
+            return False  # The user has asked for this run, so moving on would lose it.
         members = set(reported.roster.members) - {reported.me}
         partners = members.intersection(self.previous.partners or members)
         leavers = {each.peer for each in visitors if own.run in each.notice.left}

@@ -76,6 +76,26 @@ class Member:
         """True if it is silent, or has said that its node stops."""
         return self.is_silent or self.record.has_left
 
+    @property
+    def has_vote(self) -> bool:
+        """True if its claims about the run count."""
+        if self.record.is_frozen:
+            return True  # It has ended the run, and need not stay online.
+        if not self.is_silent:
+            return True
+        # A record from before this node's start may be outdated.
+        return self.is_heard and not self.is_absent
+
+    def may_have_ended_apart(self, ledger: bytes) -> bool:
+        """Return True if it may have ended the run with another ledger than `ledger`."""
+        if not self.record.is_finished or self.record.ledger == ledger:
+            return False
+        if self.is_released:
+            return False  # A person has decided to go on without it.
+        if self.record.has_left:
+            return self.record.is_frozen  # Its last record states whether it has ended the run.
+        return self.is_gone  # It may have ended the run after contact was lost.
+
 
 @dataclass(frozen=True, slots=True)
 class _Succession:
@@ -298,14 +318,7 @@ class Attendance:
         at the end, both sides have one, and only the larger side may end.
         """
         trainers = self._trainers
-        unseen = [
-            member
-            for member in trainers
-            if member.record.is_finished
-            and (member.record.is_frozen if member.record.has_left else member.is_gone)
-            and not member.is_released
-            and member.record.ledger != ledger
-        ]
+        unseen = [member for member in trainers if member.may_have_ended_apart(ledger)]
         agreeing = sum(each.record.ledger == ledger for each in trainers)
         side = agreeing + any(each.is_heard for each in trainers)  # Unless this member was away.
         cut_off = [each for each in trainers if each.is_gone and each.record.is_stepping]

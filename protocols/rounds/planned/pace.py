@@ -283,17 +283,11 @@ class Pacing:
 
     @property
     def _voters(self) -> list[Member]:
-        """The members whose claims count. One that has ended the run need not be online."""
+        """The members whose claims count."""
         trainers = [each for each in self._attendance.members.values() if each.record.trains]
         if all(member.is_silent for member in trainers):
             return []
-        return [
-            member
-            for member in trainers
-            if member.record.is_frozen
-            or not member.is_silent
-            or (member.is_heard and not member.is_absent)
-        ]
+        return [member for member in trainers if member.has_vote]
 
     @property
     def _joins_end(self) -> bool:
@@ -364,13 +358,15 @@ class Pacing:
         if causes := self._given_up_here_only(members):
             return causes
         rear = min(self._pacemakers, key=lambda member: member.record.position, default=None)
-        free = [
-            member
-            for member in members
-            if member.is_silent
-            or not (member.record.call or (rear and self._holds(rear, member.record)))
-        ]
-        return free or list(members)
+
+        def waits_for_others(member: Member) -> bool:
+            if member.is_silent:
+                return False  # Whatever its last record states, its silence is the cause.
+            if member.record.call:
+                return True
+            return rear is not None and self._holds(rear, member.record)
+
+        return [member for member in members if not waits_for_others(member)] or list(members)
 
     def _given_up_here_only(self, awaited: Sequence[Member]) -> list[Member]:
         """Return the absent members at whose limit an awaited member still stands."""
