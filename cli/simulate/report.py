@@ -171,7 +171,7 @@ def _describe_exchange(result: Result) -> Iterator[str]:
     if ledger.adoptions:
         yield f"nodes switched to a peer's model {counted(ledger.adoptions, 'time')}"
     if ledger.states == 1:
-        yield "all nodes ended with the same shared model"
+        yield "all nodes ended with the same shared weights"
     elif ledger.states > 1:
         versions = f"{count(ledger.states)} versions of the shared model"
         yield f"the nodes ended with {versions}, because not all updates had reached all"
