@@ -82,6 +82,7 @@ from p2pnode.storage.exports import check_suffix
 from p2pnode.storage.runs import RunState
 from p2pnode.storage.sample_ring import SAMPLES_FILE
 from p2pnode.user_code.task_names import TaskOrName, to_task_spec
+from p2pnode.user_code.workers import refuse_starting_worker
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
@@ -188,6 +189,7 @@ class Node:
         """
         if is_trainer():
             raise NodeStartedByImport
+        refuse_starting_worker("`start`")
         if self.state is not NodeState.NEW:
             raise already_started()
         self.state = NodeState.STARTING

@@ -7,7 +7,6 @@ it is left out of its batch and recorded in `Samples.unreadable`.
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -21,6 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset, default_collate
 from p2pnode.errors import first_line, with_hints
 from p2pnode.learning.forward import map_tensors
 from p2pnode.user_code.errors import failure_location
+from p2pnode.user_code.workers import START_METHOD
 
 if TYPE_CHECKING:
     from p2pnode.tasks.task import Data, Task
@@ -30,9 +30,6 @@ DEVICE_BYTES_MAX = 1 << 30
 # If this fraction of a batch has the same shape, the remaining samples are treated as mistakes.
 MIN_USUAL_SHAPE_FRACTION = 0.9
 FAULTS_MAX = 100  # Number of faulty samples that are recorded.
-# Python's default, `forkserver`, would pickle the data set, which fails for lambdas and for classes
-# inside a task's function. Forking is unsafe on macOS.
-WORKER_START_METHOD = "fork" if sys.platform == "linux" else None
 
 Indices = Sequence[int] | NDArray[np.int64]
 _IndexedSamples = list[tuple[int, Any]]  # Pairs of an index and its sample.
@@ -140,7 +137,7 @@ class Samples:
                 batch_size=None,
                 sampler=order,
                 num_workers=self.workers,
-                multiprocessing_context=WORKER_START_METHOD,
+                multiprocessing_context=START_METHOD,
             )
             yield from map(self._accept, loader)
 

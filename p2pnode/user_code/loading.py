@@ -20,6 +20,7 @@ from typing import Any
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, did_you_mean
 from p2pnode.user_code.arguments import parse_arguments, split_arguments
 from p2pnode.user_code.errors import describe_type, failure_location
+from p2pnode.user_code.workers import fork_by_default
 
 # Imported files, each with its modification time in nanoseconds.
 _imported_files: dict[Path, tuple[int, ModuleType]] = {}
@@ -127,6 +128,7 @@ def _load_file(subject: str, spec: str, path: Path) -> ModuleType:
             importlib.import_module(name.rpartition(".")[0])  # Needed by relative imports.
     module = importlib.util.module_from_spec(module_spec)
     sys.modules[name] = module  # dataclasses and typing look the module up here.
+    fork_by_default()  # Any other worker would fail to import the module by that name.
     with (
         reporting_user_errors(subject, f"{subject} '{spec}' can't be imported: it failed"),
         # In a program without a `__main__` guard, everything before that point is defined.
