@@ -13,6 +13,7 @@ from typer.core import TyperCommand
 from p2pnode.cli.render import Screen
 from p2pnode.config.loading import data_directory
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.paths import exists
 from p2pnode.storage.directory import KEY_FILE, loop_directories
 
 
@@ -97,7 +98,7 @@ def node_directory(given: Path | None = None, file: Path | None = None) -> Path:
 
 def check_writable(path: Path) -> None:
     """Raise `ConfigError` if `path` can't be written. Call this before long work."""
-    existed = path.exists()
+    existed = exists(path)
     try:
         path.open("ab").close()
         if not existed:

@@ -20,6 +20,7 @@ from p2pnode.cli.render import UNKNOWN, Document, Screen, duration, size
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning, with_hints
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.notices import printable
+from p2pnode.paths import exists, is_file
 from p2pnode.storage.directory import (
     ADAPTER_FILE,
     BUDGET_FILE,
@@ -74,7 +75,7 @@ def export(
     the node is not running, that comes from its last checkpoint.
     """
     directory = node_directory(data_dir, config)
-    is_private = (directory / BUDGET_FILE).exists()
+    is_private = exists(directory / BUDGET_FILE)
     if lists == (out is not None):
         raise typer.BadParameter("give either OUT.safetensors or --list")
     if lists and dated is not None:
@@ -88,7 +89,7 @@ def export(
     if out is None:
         _show_dated_models(run, Screen(as_json))
         return
-    is_adapter = (run.directory / ADAPTER_FILE).exists()
+    is_adapter = exists(run.directory / ADAPTER_FILE)
     path = _output_path(out, is_adapter=is_adapter)
     if dated is not None:
         result = _export_saved(partial(_copy_dated, _dated_model(run, dated)), run, path)
@@ -302,7 +303,7 @@ def _output_path(out: Path, *, is_adapter: bool) -> Path:
             subject=str(path),
         )
     check_suffix(path)
-    if path.exists() and not _is_replaceable(path):
+    if exists(path) and not _is_replaceable(path):
         raise ConfigError(
             f"{path} already exists and is not an earlier export",
             "remove it",
@@ -316,9 +317,9 @@ def _output_path(out: Path, *, is_adapter: bool) -> Path:
 def _is_replaceable(path: Path) -> bool:
     """Return True for a safetensors file or an empty file."""
     try:
-        if path.is_file() and path.stat().st_size:
+        if is_file(path) and path.stat().st_size:
             read_header(path)
-        return path.is_file()
+        return is_file(path)
     except OSError, ValueError:
         return False
 

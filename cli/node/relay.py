@@ -27,6 +27,7 @@ from p2pnode.config.rates import RATE_MIN
 from p2pnode.config.units import format_size, parse_rate, parse_size
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.node.reporting.log_handler import log_to_stderr
+from p2pnode.paths import exists
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.signals import ignore
 from p2pnode.storage.directory import load_seed, prepare_directory, unusable_directory
@@ -227,7 +228,7 @@ async def _serve(
 def _keep_port(directory: Path, port: str) -> None:
     path = directory / PORT_FILE
     try:
-        if not path.exists() or path.read_bytes() != port.encode():
+        if not exists(path) or path.read_bytes() != port.encode():
             write_atomically(path, port.encode())
     except OSError as error:
         raise unusable_directory(directory, error) from None

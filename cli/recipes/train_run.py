@@ -27,6 +27,7 @@ from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.swarm import Swarm, join
 from p2pnode.metadata.statistics import SwarmStatistics
 from p2pnode.notices import notify, printable
+from p2pnode.paths import exists
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.recipes.agreement import AgreedSetup, agree
 from p2pnode.recipes.comparison import Comparison
@@ -140,7 +141,7 @@ def _wait_for_evaluators(swarm: Swarm, members: int) -> None:
 def _check_choices(options: TrainOptions) -> Mapping[str, Any] | None:
     """Return the choices of a resumed run. Refuse other flags, which would have no effect."""
     run = options.run.resumed
-    if run is None or not (path := run.directory / CHOICES_FILE).exists():
+    if run is None or not exists(path := run.directory / CHOICES_FILE):
         return None
     stored: dict[str, Any] = json.loads(path.read_bytes())
     for name, value in options.choices.items():

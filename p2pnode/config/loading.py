@@ -21,6 +21,7 @@ from p2pnode.config.invitation import find_invitations, find_targets
 from p2pnode.config.privacy import EXAMPLE, Private
 from p2pnode.config.service_links import is_service_link
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.paths import is_file
 
 ENV_PREFIX = "P2PNODE_"
 # Not config keys: the built-in tasks' data, the config file's path, and tracebacks in the CLI.
@@ -59,7 +60,7 @@ def load(
     directory = Path(overrides.get("data_dir") or default_data_dir(environ)).expanduser()
     path = Path(named_file or directory / CONFIG_FILE)
     try:
-        from_file = _from_file(path) if named_file or path.is_file() else {}
+        from_file = _from_file(path) if named_file or is_file(path) else {}
     except OSError as error:  # Permission denied, or the name is too long.
         raise ConfigError(
             f"data directory {directory} can't be used ({error.strerror})",

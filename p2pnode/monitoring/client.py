@@ -13,6 +13,7 @@ from typing import Any
 
 from p2pnode.config.config import command
 from p2pnode.errors import ControlError, ErrorCode, NotRunning, with_hints
+from p2pnode.paths import exists
 from p2pnode.status.node import NodeStatus
 from p2pnode.status.serialization import from_json
 from p2pnode.storage.directory import KEY_FILE, SOCKET_FILE, socket_address, suggest_start
@@ -85,14 +86,14 @@ def _explain_no_answer(directory: Path) -> str:
         )
     # `train` keeps its node within the model's directory. The tutorial uses NAME-node.
     guesses = [directory / "node", *map(Path, sorted(glob("*/node") + glob("*node")))]
-    is_data_directory = (directory / KEY_FILE).exists()  # Then the user has meant no other.
+    is_data_directory = exists(directory / KEY_FILE)  # Then the user has meant no other.
     for nearby in [] if is_data_directory else guesses:
         if lock_holder(nearby) is not None:
             option = f"--data-dir {shlex.quote(str(nearby))}"
             return with_hints(
                 f"no node runs in {directory}, but a node runs in {nearby}", f"pass `{option}`"
             )
-    line = f"no node runs in {directory}{'' if directory.exists() else ', which does not exist'}"
+    line = f"no node runs in {directory}{'' if exists(directory) else ', which does not exist'}"
     return with_hints(line, *suggest_start(directory))
 
 

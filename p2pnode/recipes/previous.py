@@ -8,6 +8,7 @@ from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.notices import notify
+from p2pnode.paths import exists, is_file, list_directory
 from p2pnode.recipes.manifest import MANIFEST_FILE
 from p2pnode.storage.durable import write_atomically
 
@@ -26,20 +27,19 @@ def keep_previous(out: Path, files: Iterable[str]) -> None:
         ConfigError: The copy can't be written.
     """
     parent = out / PREVIOUS_DIRECTORY
-    names = [path.parent.name for path in parent.glob(f"*/{MANIFEST_FILE}")]
+    names = [path.name for path in list_directory(parent) if exists(path / MANIFEST_FILE)]
     last = max((int(name) for name in names if name.isdecimal()), default=0)
-    present = [name for name in files if (out / name).is_file()]
+    present = [name for name in files if is_file(out / name)]
     directory = parent / str(last + 1)
     try:
         copies = {out / name: parent / str(last) / name for name in present}
         if all(
-            copy.exists() and copy.read_bytes() == file.read_bytes()
-            for file, copy in copies.items()
+            exists(copy) and copy.read_bytes() == file.read_bytes() for file, copy in copies.items()
         ):
             return
         directory.mkdir(parents=True, exist_ok=True)
         for name in [*present, MANIFEST_FILE]:  # The manifest comes last.
-            if (out / name).is_file():
+            if is_file(out / name):
                 write_atomically(directory / name, (out / name).read_bytes())
     except OSError as error:
         raise ConfigError(

@@ -14,6 +14,7 @@ from safetensors.torch import load, save
 from torch import nn
 
 from p2pnode.errors import ConfigError, ErrorCode, first_line
+from p2pnode.paths import exists
 from p2pnode.recipes.blend import Blend
 from p2pnode.recipes.description import ModelName, TableDescription, escape_markdown
 from p2pnode.recipes.manifest import read_manifest, write_manifest
@@ -106,8 +107,8 @@ def write_result(
     details["blend"] = {} if blend is None else blend.shares()
     saved = out / WEIGHTS_FILE
     try:
-        drops_blend = blend is None and (out / BLEND_FILE).exists()
-        if saved.exists() and (drops_blend or saved.read_bytes() != weights):
+        drops_blend = blend is None and exists(out / BLEND_FILE)
+        if exists(saved) and (drops_blend or saved.read_bytes() != weights):
             keep_previous(out, {*files, BLEND_FILE})
         out.mkdir(parents=True, exist_ok=True)
         (out / BLEND_FILE).unlink(missing_ok=True)  # It must not outlive its preprocessing.

@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from p2pnode.paths import exists
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Buffer, Digest, Tree, chunk_count
 from p2pnode.protocols.wire.messages import Chunk
@@ -113,7 +114,7 @@ class Blobs:
     def frames(self, digest: Digest, first: int, count: int) -> Iterator[Iterator[bytes] | None]:
         """Yield a lazy iterator over a blob's encoded chunks, or None if the blob is gone."""
         tree = self._trees.get(digest)
-        if tree is None or not (path := self.path(digest)).exists():
+        if tree is None or not exists(path := self.path(digest)):
             yield None
             return
         # Not memory-mapped, because an unreadable page would kill the process.

@@ -14,6 +14,7 @@ from hashlib import file_digest
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.paths import exists, list_directory
 from p2pnode.storage import durable
 from p2pnode.storage.checksums import add_checksum, remove_checksum
 from p2pnode.storage.exports import PARTIAL_KEY, SAVED_AT_KEY, SERVED_MODEL_KEY, WRAPPED_KEY
@@ -75,7 +76,7 @@ class Checkpoints:
         self.directory = directory / DIRECTORY
         self._warnings = warnings
         self._num_damaged = 0
-        if not self.directory.exists():
+        if not exists(self.directory):
             durable.create_directory(self.directory)
         self._number = max(map(_number, self.directory.iterdir()), default=0)
         self.newest = self._newest_intact()
@@ -154,7 +155,7 @@ class Checkpoints:
             warning = (
                 f"checkpoint {number} (after {checkpoint.steps:,} steps) is unreadable: {damage}"
             )
-            if path.exists():
+            if exists(path):
                 quarantined = durable.quarantine_path(path)
                 durable.rename(path, quarantined)
                 warning += f"; it was quarantined as {quarantined.name}"
@@ -166,7 +167,7 @@ class Checkpoints:
 
     def _remove_old(self, kept: int = KEPT) -> None:
         """Remove the files of old checkpoints and of those that were never committed."""
-        numbers = sorted(map(_number, self.directory.glob(f"*{_NOTE}")))[-kept:]
+        numbers = sorted(map(_number, list_directory(self.directory, f"*{_NOTE}")))[-kept:]
         numbers += [self.newest.number] if self.newest else []
         keep = {
             path.name for number in numbers for path in (self.path(number), self._note_path(number))
@@ -183,7 +184,7 @@ def _model_path(directory: Path, number: int) -> Path:
 def list_checkpoints(directory: Path, warnings: list[str]) -> list[Checkpoint]:
     """Read the notes in a `checkpoints` directory, newest first. This needs no lock."""
     checkpoints = []
-    for path in directory.glob(f"*{_NOTE}"):
+    for path in list_directory(directory, f"*{_NOTE}"):
         try:
             note = json.loads(remove_checksum(DIRECTORY, path.read_bytes()))
             sha256 = bytes.fromhex(note.pop("sha256"))

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.paths import exists
 from p2pnode.storage import durable
 
 STATE_FILE = "state.db"
@@ -188,7 +189,7 @@ def _replace(path: Path, damage: str) -> str:
     quarantined = durable.quarantine_path(path)
     new = durable.temporary_path(path)
     for suffix in ("", "-wal"):
-        if _with_suffix(path, suffix).exists() and not _with_suffix(quarantined, suffix).exists():
+        if exists(_with_suffix(path, suffix)) and not exists(_with_suffix(quarantined, suffix)):
             durable.link(_with_suffix(path, suffix), _with_suffix(quarantined, suffix))
     for suffix in ("", "-journal", "-wal", "-shm"):
         durable.unlink(_with_suffix(new, suffix))

@@ -13,6 +13,7 @@ from enum import StrEnum
 from itertools import pairwise
 from pathlib import Path
 
+from p2pnode.paths import exists, list_directory
 from p2pnode.storage import durable
 from p2pnode.storage.exports import SAVED_AT_KEY
 from p2pnode.storage.safetensors import read_header
@@ -56,7 +57,7 @@ class DatedModel:
 def list_models(run_directory: Path) -> list[DatedModel]:
     """Return a run's readable dated models, oldest first."""
     models = []
-    for path in (run_directory / DIRECTORY).glob(_PATTERN):
+    for path in list_directory(run_directory / DIRECTORY, _PATTERN):
         try:
             models.append(_read(path))
         except (OSError, ValueError, KeyError) as error:
@@ -84,7 +85,7 @@ def metadata_for(occasion: Occasion, *, saved_at: float, test_loss: str) -> dict
 def next_path(run_directory: Path) -> Path:
     """Return the path of a run's next dated model. Raises `OSError`."""
     directory = run_directory / DIRECTORY
-    if not directory.exists():
+    if not exists(directory):
         durable.create_directory(directory)
     number = 1 + max((model.number for model in list_models(run_directory)), default=0)
     return directory / f"{number}.safetensors"

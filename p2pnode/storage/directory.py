@@ -18,6 +18,7 @@ from pathlib import Path
 from p2pnode.config.config import command
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.paths import exists
 from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, peer_text
 from p2pnode.storage.checksums import CHECKSUM_BYTES, compute_checksum
 from p2pnode.storage.durable import DIRECTORY_MODE, write_atomically
@@ -67,7 +68,7 @@ def loop_directories(directory: Path) -> list[Path]:
 
 def suggest_start(directory: Path) -> list[str]:
     """Return the hints for a command that finds no node in `directory`."""
-    if (directory / LOG_FILE).exists():
+    if exists(directory / LOG_FILE):
         return ["start its script, because a training loop's node runs only beside that"]
     hints = [f"start one with {command('run', directory)}"]
     if loops := loop_directories(directory):
@@ -143,7 +144,7 @@ def load_seed(directory: Path) -> bytes:
     """
     path = directory / KEY_FILE
     try:
-        if not path.exists():
+        if not exists(path):
             write_seed(path, secrets.token_bytes(KEY_BYTES))
             restrict_secrets([path])
             _hide_secrets_from_git(directory)

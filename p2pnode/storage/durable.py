@@ -17,6 +17,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from p2pnode.paths import exists
+
 FILE_MODE = 0o600
 DIRECTORY_MODE = 0o700
 # A disk with less free space counts as full. Opening a database alone takes 64 KiB.
@@ -137,7 +139,7 @@ def quarantine_path(path: Path) -> Path:
     number = 1
     while True:
         candidate = path.with_name(f"{path.name}.unreadable-{number}")
-        if not candidate.exists() or (path.exists() and candidate.samefile(path)):
+        if not exists(candidate) or (exists(path) and candidate.samefile(path)):
             return candidate
         number += 1
 

@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
+from p2pnode.paths import exists
 from p2pnode.storage.durable import write_atomically
 
 NEWEST = "metrics.jsonl"
@@ -68,8 +69,8 @@ def _remove_partial_line(file: IO[bytes]) -> None:
 def _rotate(directory: Path) -> None:
     previous = directory / PREVIOUS
     downsampled = directory / DOWNSAMPLED
-    if previous.exists():
-        older = downsampled.read_bytes().splitlines(keepends=True) if downsampled.exists() else []
+    if exists(previous):
+        older = downsampled.read_bytes().splitlines(keepends=True) if exists(downsampled) else []
         lines = previous.read_bytes().splitlines(keepends=True)
         # Equal last lines mean that an earlier rotation was killed between its two steps.
         if older[-1:] != lines[-1:]:

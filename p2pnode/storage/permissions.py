@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.paths import exists
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +78,7 @@ def restrict_secrets(paths: Iterable[Path]) -> None:
         ConfigError: A path is a link to an exposed file, which the directory does not protect.
         OSError: A file cannot be examined.
     """
-    exposed = [path for path in paths if path.exists() and not is_private(path)]
+    exposed = [path for path in paths if exists(path) and not is_private(path)]
     for path in exposed:
         if path.is_symlink():  # Its target could be any file, so it is not changed.
             message = with_hints(

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.paths import exists, list_directory
 from p2pnode.protocols.wire.messages import NO_ROLLBACK, RollbackOrder, RunKind
 from p2pnode.storage import checkpoints, dated_models, durable
 from p2pnode.storage.checksums import add_checksum, remove_checksum
@@ -184,7 +185,7 @@ def read_run(directory: Path) -> Run:
 
 
 def _read_all(data_dir: Path) -> list[Run]:
-    runs = (read_run(path.parent) for path in data_dir.glob(f"{RUNS}/*/{RUN_FILE}"))
+    runs = (read_run(path) for path in list_directory(data_dir / RUNS) if exists(path / RUN_FILE))
     return sorted(runs, key=lambda run: run.order)
 
 
@@ -207,7 +208,7 @@ def data_directory_of(directory: Path) -> Path:
 def create_run(data_dir: Path, *, name: str, run_id: bytes, swarm_id: bytes) -> Run:
     """Create a run's directory, in place of any run that never began. Raises `OSError`."""
     parent = data_dir / RUNS
-    if not parent.exists():
+    if not exists(parent):
         durable.create_directory(parent)
     for run in _read_all(data_dir):
         if run.state is RunState.JOINING:
@@ -285,7 +286,7 @@ def archive_old_runs(data_dir: Path) -> list[Run]:
     for run in archived:
         save_run(run)  # First, so that a run is never resumed with half of its files.
     for run in read_runs(data_dir):  # An earlier call may have been interrupted.
-        if run.is_archived and (run.directory / LEDGER_FILE).exists():
+        if run.is_archived and exists(run.directory / LEDGER_FILE):
             _reduce_to_final_model(run.directory)
     return archived
 
@@ -303,7 +304,7 @@ def _reduce_to_final_model(directory: Path) -> None:
     if (metadata := stored_metadata(directory)) is not None and metadata.encoded:
         durable.write_atomically(directory / METADATA_FILE, header_with(metadata))
     shutil.rmtree(directory / BLOBS, ignore_errors=True)
-    if not (directory / ROLLBACK_FILE).exists():  # Otherwise the operator may yet need another.
+    if not exists(directory / ROLLBACK_FILE):  # Otherwise the operator may yet need another.
         shutil.rmtree(directory / dated_models.DIRECTORY, ignore_errors=True)
     for pattern in (INITIAL_WEIGHTS_FILE, f"{LEDGER_FILE}?*", f"{LEDGER_CHECKPOINT_PREFIX}*"):
         for path in directory.glob(pattern):

@@ -20,6 +20,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.paths import exists
 from p2pnode.storage import durable
 
 SAMPLES_FILE = "samples.ring"
@@ -74,7 +75,7 @@ def prepare_ring(path: Path, ring: RingFormat) -> None:
         OSError: The file can't be read or written.
     """
     records: list[Record] = []
-    if path.exists():
+    if exists(path):
         stored = _read_format(path)
         if stored == ring:
             return

@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.paths import exists
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import CIRCUIT, Contact, RecordKind, SignedRecord
@@ -53,7 +54,7 @@ class Store:
             opened.callback(Lock(directory).release)
             try:
                 self.seed = load_seed(directory)
-                is_new_database = not (directory / STATE_FILE).exists()
+                is_new_database = not exists(directory / STATE_FILE)
                 self._db = open_database(directory / STATE_FILE, self.warnings)
                 opened.callback(self._db.close)
             except OSError as error:
@@ -64,7 +65,7 @@ class Store:
                     subject=str(directory),
                 ) from None
             self._opened = opened.pop_all()
-        if is_new_database and (directory / RUNS).exists():
+        if is_new_database and exists(directory / RUNS):
             self.warnings.append(f"{STATE_FILE} is missing, so the saved peers and bans are lost")
 
     def open_run(self, directory: Path) -> None:

@@ -21,6 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.paths import is_file
 
 # The largest file, Fashion-MNIST's training images, is 47 MB, or 26 MB compressed.
 MAX_CONTENT_BYTES = 64 << 20
@@ -44,7 +45,7 @@ def fetch_file(name: str, url: str, sha256: str, *, gzipped: bool) -> bytes:
     """
     path = _locate(name)
     try:
-        if not path.is_file():
+        if not is_file(path):
             _download_once(url, path, sha256, gzipped)
     except OSError as error:
         if isinstance(error, urllib.error.HTTPError):
@@ -73,7 +74,7 @@ def fetch_file(name: str, url: str, sha256: str, *, gzipped: bool) -> bytes:
 
 def _locate(name: str) -> Path:
     data_directory = os.environ.get("P2PNODE_DATA")
-    if data_directory and Path(data_directory, name).is_file():
+    if data_directory and is_file(Path(data_directory, name)):
         return Path(data_directory, name)
     try:
         cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
@@ -93,7 +94,7 @@ def _download_once(url: str, path: Path, sha256: str, gzipped: bool) -> None:
     with (path.parent / ".lock").open("w") as lock:
         with suppress(OSError):  # Some file systems have no locks.
             fcntl.flock(lock, fcntl.LOCK_EX)
-        if not path.is_file():
+        if not is_file(path):
             _download(url, path, sha256, gzipped)
 
 

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean, first_line
 from p2pnode.packages import check_packages
+from p2pnode.paths import is_file
 from p2pnode.tasks.images import LENET_SIDE_MIN, lenet, perceptron
 from p2pnode.tasks.task import Shard, Task
 
@@ -149,7 +150,7 @@ def _load(path: str, config: str | None) -> Any:
     check_packages("datasets", "PIL", extra="datasets")
     import datasets
 
-    is_saved = any(Path(path, name).is_file() for name in ("dataset_dict.json", "state.json"))
+    is_saved = any(is_file(Path(path, name)) for name in ("dataset_dict.json", "state.json"))
     try:
         loaded = datasets.load_from_disk(path) if is_saved else datasets.load_dataset(path, config)
     except Exception as error:  # Its exceptions have no common base.

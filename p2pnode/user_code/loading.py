@@ -18,6 +18,7 @@ from types import ModuleType
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, did_you_mean
+from p2pnode.paths import is_file
 from p2pnode.user_code.arguments import parse_arguments, split_arguments
 from p2pnode.user_code.errors import describe_type, failure_location
 from p2pnode.user_code.workers import fork_by_default
@@ -81,7 +82,7 @@ def locate(subject: str, spec: str) -> tuple[str, str]:
     """
     location, _, name = split_arguments(spec)[0].rpartition(":")
     location = os.path.expanduser(location)  # A shell expands `~` only at the start of a word.
-    if location.endswith(".py") and not Path(location).is_file():
+    if location.endswith(".py") and not is_file(Path(location)):
         raise ConfigError(
             f"{subject} '{spec}': there is no file {location}",
             "pass the path of a Python file",
@@ -146,7 +147,7 @@ def _find_package(location: Path) -> tuple[Path, str]:
     stem = location.stem.replace(".", "_")  # A dot would imply a package.
     root = location.parent
     names = [stem]
-    while (root / "__init__.py").is_file() and root.name.isidentifier():
+    while is_file(root / "__init__.py") and root.name.isidentifier():
         names.insert(0, root.name)
         root = root.parent
     return root, ".".join(names) if len(names) > 1 else f"p2pnode_task_{stem}"

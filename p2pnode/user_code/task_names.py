@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
+from p2pnode.paths import is_file
 from p2pnode.user_code.arguments import format_arguments, split_arguments
 from p2pnode.user_code.loading import locate
 
@@ -101,6 +102,6 @@ def _module_address(module: str) -> str | None:
     file = getattr(main, "__file__", None)
     return (
         str(Path(file).absolute())
-        if file and file.endswith(".py") and Path(file).is_file()
+        if file and file.endswith(".py") and is_file(Path(file))
         else None
     )

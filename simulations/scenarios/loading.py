@@ -14,6 +14,7 @@ import networkx as nx
 from p2pnode.config.config import modes_using
 from p2pnode.config.learning import MERGING_MODES
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
+from p2pnode.paths import is_file
 from p2pnode.simulations.scenarios.groups import DETAILS, Merging, Scalars
 from p2pnode.simulations.scenarios.keys import Values, convert, takes_code
 from p2pnode.simulations.scenarios.scenario import Scenario
@@ -63,7 +64,7 @@ def read_file(source: str, *, full_size: bool = False) -> ScenarioFile:
     path = _find(source)
     values = {"name": path.stem} | _read(path)
     contacts = values.get("contacts")
-    if isinstance(contacts, str) and (path.parent / contacts).is_file():
+    if isinstance(contacts, str) and is_file(path.parent / contacts):
         values["contacts"] = str(path.parent / contacts)
     for key in filter(takes_code, fields(Scenario)):
         if key.name in values:
@@ -93,7 +94,7 @@ def _beside(scenario: Path, code: Any) -> Any:
     """Look for the file in `file.py:name` beside a scenario first."""
     script, colon, name = str(code).partition(".py:")
     path = scenario.parent / f"{script}.py"
-    return f"{path}:{name}" if colon and path.is_file() else code
+    return f"{path}:{name}" if colon and is_file(path) else code
 
 
 def load(source: str, changes: Iterable[str] = (), seed: int | None = None) -> Scenario:
@@ -208,10 +209,10 @@ def shipped() -> list[str]:
 
 def _find(source: str) -> Path:
     path = Path(source)
-    if path.is_file():
+    if is_file(path):
         return path
     named = SHIPPED / f"{source.removesuffix('.toml')}.toml"
-    if path.name == source and named.is_file():
+    if path.name == source and is_file(named):
         return named
     if ":" in source or path.suffix == ".py":
         raise ConfigError(

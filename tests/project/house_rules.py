@@ -287,6 +287,13 @@ def unsafe_deserialization(source: Source) -> Iterator[str]:
                 yield f"{source.path}:{node.lineno}: allow_pickle {remedy}"
 
 
+def hidden_file_errors(source: Source) -> Iterator[str]:
+    """Find the methods of `Path` that take a failing disk for a missing file."""
+    for match in re.finditer(r"(?<!os\.path)(?<!`Path)\.(exists|is_file)\b", source.text):
+        line = source.text.count("\n", 0, match.start()) + 1
+        yield f"{source.path}:{line}: Path.{match[1]} hides errors; use p2pnode.paths.{match[1]}"
+
+
 def missing_docstring(source: Source) -> Iterator[str]:
     """Find modules without a docstring. Empty files in `tests/` need none."""
     is_empty_test_package = source.top_level == "tests" and not source.text.strip()

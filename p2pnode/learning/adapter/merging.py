@@ -24,6 +24,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.adapter.layers import CHILD, Adaptation
 from p2pnode.learning.files.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.learning.files.model_files import write_model
+from p2pnode.paths import exists
 from p2pnode.protocols.encoding.streamed import Source, StreamedModel, StreamedTensor, reader
 from p2pnode.protocols.encoding.tensors import buffers_of, named_tensors, parameters_of
 from p2pnode.storage.directory import BASE_FILE
@@ -40,7 +41,7 @@ def write_base(
 ) -> None:
     """Write what `export_merged` needs, unless the run has it. Raises `DiskError`."""
     path = directory / BASE_FILE
-    if path.exists():
+    if exists(path):
         return
     parameters = parameters_of(model)
     tensors = {name: parameters[name].detach() for name in sorted(adaptation.exported)}
@@ -58,7 +59,7 @@ def export_merged(save: Callable[[Path], object], directory: Path, target: Path)
     Raises:
         ConfigError: The run's base can't be read, or `target` can't be written.
     """
-    if not (directory / BASE_FILE).exists():
+    if not exists(directory / BASE_FILE):
         raise ConfigError(
             f"{directory / BASE_FILE} is missing, so the adapter can't be merged",
             "free disk space, and restart the node",

@@ -13,6 +13,7 @@ from pathlib import Path
 from torch import nn
 
 from p2pnode.learning.files.model_files import load_state
+from p2pnode.paths import is_file
 from p2pnode.protocols.encoding.base import Encoding
 from p2pnode.protocols.encoding.tensors import Buffer, Model, Schema
 from p2pnode.protocols.merging.base import ModelReader
@@ -134,7 +135,7 @@ def load_blob(
     if last is None:
         return None
     path, _ = last
-    if not path.is_file() or not path.stat().st_size:
+    if not is_file(path) or not path.stat().st_size:
         return None
     data = map_blob(path)
     tree = Tree.of(data)

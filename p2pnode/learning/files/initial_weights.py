@@ -15,6 +15,7 @@ from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.learning.files.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.learning.files.initial_buffers import InitialBuffers
 from p2pnode.learning.files.initial_frozen import describe_frozen_mismatch
+from p2pnode.paths import exists
 from p2pnode.protocols.encoding.frozen import FrozenSummary
 from p2pnode.protocols.encoding.streamed import (
     Source,
@@ -46,7 +47,7 @@ def read_initial_weights(
     """
     check_metadata(schema.metadata, directory)
     path = directory / INITIAL_WEIGHTS_FILE
-    if not path.exists():
+    if not exists(path):
         return None
     file = CheckpointFile(path)
     if not file.fits(schema, "model"):
@@ -118,7 +119,7 @@ def write_initial_weights(
         DiskError: The weights could not be written.
     """
     path = directory / INITIAL_WEIGHTS_FILE
-    if not path.exists():
+    if not exists(path):
         tensors: dict[str, Source] = {
             f"model.{name}": source for name, source in sources_of(state).items()
         }

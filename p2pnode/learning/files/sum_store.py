@@ -26,6 +26,7 @@ from p2pnode.learning.files.sum_file import (
     read_sum,
     write_sum,
 )
+from p2pnode.paths import exists
 from p2pnode.protocols.api.jobs import SumSaved
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
@@ -119,7 +120,7 @@ class SumFiles:
     def _share_as_blob(self, digest: Digest) -> None:
         path = ledger_checkpoint_path(self._directory, digest)
         blob = self._blobs / digest.hex()
-        if blob.exists():
+        if exists(blob):
             return
         try:
             os.link(path, blob)

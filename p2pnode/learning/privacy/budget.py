@@ -21,6 +21,7 @@ from p2pnode.config.privacy import EPSILON_MAX, Private
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
+from p2pnode.paths import exists
 from p2pnode.protocols.api.jobs import NoisySteps, PrivacySpent
 from p2pnode.storage.checksums import add_checksum, remove_checksum
 from p2pnode.storage.directory import BUDGET_FILE
@@ -234,9 +235,9 @@ def open_budget(
     if private is None:
         path.unlink(missing_ok=True)  # It may remain from a start that took no step.
         return None
-    if is_model_private and not path.exists():
+    if is_model_private and not exists(path):
         raise _unreadable(path, "it is missing")
-    if not is_model_private and (model_steps or (settings.has_run and not path.exists())):
+    if not is_model_private and (model_steps or (settings.has_run and not exists(path))):
         raise ConfigError(
             f"the node in {directory} has trained without privacy",
             "use a new data directory for a differentially private node",

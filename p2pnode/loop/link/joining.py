@@ -17,6 +17,7 @@ from p2pnode.config.config import DEFAULT_SWARM, default_data_dir
 from p2pnode.config.invitation import date, decode, is_invitation, read_join
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.notices import notify, printable, show_secret
+from p2pnode.paths import exists
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.network import Reach
 from p2pnode.status.node import NodeStatus
@@ -76,7 +77,7 @@ def is_own_invitation(invitation: str, directory: Path) -> bool:
     if not is_invitation(invitation) or "," in invitation:
         return False
     with suppress(ConfigError, OSError):  # The node reports an unusable directory.
-        is_member = (directory / SWARM_KEY_FILE).exists()
+        is_member = exists(directory / SWARM_KEY_FILE)
         return is_member and peer_id(directory) == peer_text(decode(invitation).peer)
     return False
 
@@ -140,7 +141,7 @@ def resolve_data_dir(data_dir: str | Path | None, swarm: str) -> Path:
             code=ErrorCode.INVALID_VALUE,
             subject="swarm",
         )
-    if not default_data_dir().exists():
+    if not exists(default_data_dir()):
         # Create it with mode 0700, or a later `p2pnode run` would refuse to use it.
         prepare_directory(default_data_dir())
     return default_data_dir() / LOOPS / swarm

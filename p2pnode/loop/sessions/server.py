@@ -28,6 +28,7 @@ from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.sessions.context import LatestCopy, LoopContext, StartingPoint
 from p2pnode.loop.sessions.metrics import ReportedMetrics
 from p2pnode.loop.sessions.session import LoopSession
+from p2pnode.paths import exists
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.storage.checkpoints import Checkpoints
@@ -167,7 +168,7 @@ class LoopServer:
 
     def _fits_run(self, directory: Path) -> bool:
         path: Path | None = directory / INITIAL_WEIGHTS_FILE
-        if not (directory / INITIAL_WEIGHTS_FILE).exists():
+        if not exists(directory / INITIAL_WEIGHTS_FILE):
             path = Checkpoints(directory, warnings=[]).newest_path
         return path is not None and CheckpointFile(path).fits(self._schema_in(directory), "model")
 

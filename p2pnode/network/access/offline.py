@@ -18,6 +18,7 @@ from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.inviting import Routes
 from p2pnode.network.access.joining import all_relays, load_roster, save_change
 from p2pnode.network.access.policy import Access
+from p2pnode.paths import exists
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.api.events import BanPeer, Event
 from p2pnode.protocols.api.turn import Turn
@@ -50,7 +51,7 @@ def offline_access(config: Config) -> Iterator[tuple[Access, Routes]]:
     Raises:
         NotRunning: The data directory does not belong to an invitation-only swarm.
     """
-    if config.open or not (config.data_dir / key_file.FILE).exists():
+    if config.open or not exists(config.data_dir / key_file.FILE):
         raise NotRunning(
             f"no node runs in {config.data_dir}, and none has created or joined a swarm there",
             *suggest_start(config.data_dir),

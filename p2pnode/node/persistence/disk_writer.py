@@ -18,6 +18,7 @@ from pathlib import Path
 
 from p2pnode.errors import ConfigError
 from p2pnode.network.access.offline import note_addresses
+from p2pnode.paths import exists
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Contact
 from p2pnode.storage.database import STATE_FILE
@@ -128,7 +129,7 @@ async def _open_store(executor: ThreadPoolExecutor, directory: Path) -> Store:
         except InUseError:
             raise
         except ConfigError as error:
-            if not (directory / STATE_FILE).exists() or not is_full(directory):
+            if not exists(directory / STATE_FILE) or not is_full(directory):
                 raise
             if wait_s == RETRY_S_MIN:
                 log.error("waiting for free disk space: %s", error)

@@ -71,6 +71,7 @@ from p2pnode.node.traffic.active_hours import ActiveHours
 from p2pnode.node.traffic.data_cap import DailyDataCap
 from p2pnode.node.traffic.uploads import Uploads
 from p2pnode.node.trainers.client import TrainerClient
+from p2pnode.paths import exists
 from p2pnode.protocols.api.events import Admit
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.settings import swarm_digest
@@ -190,7 +191,7 @@ class NodeBuilder:
     def _check_not_banned(self, swarm_id: bytes) -> None:
         """A short script would end before any member has refused it again."""
         path = self._config.data_dir / BAN_FILE
-        if path.exists() and path.read_bytes() == swarm_id:
+        if exists(path) and path.read_bytes() == swarm_id:
             raise ConfigError(
                 "this member is banned from the swarm",
                 "ask for a new invitation, and join from a new data directory",

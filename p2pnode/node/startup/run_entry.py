@@ -55,6 +55,7 @@ from p2pnode.node.startup.start_rules import (
     propose,
 )
 from p2pnode.notices import printable
+from p2pnode.paths import exists
 from p2pnode.protocols.api.events import RunChanged
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.api.model_state import Pace
@@ -723,7 +724,7 @@ class RunEntry:
 
 
 def _has_weights(run: Run) -> bool:
-    return (run.directory / INITIAL_WEIGHTS_FILE).exists()
+    return exists(run.directory / INITIAL_WEIGHTS_FILE)
 
 
 def _hash_weights(run: Run) -> bytes:

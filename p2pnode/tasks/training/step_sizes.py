@@ -21,6 +21,7 @@ import numpy as np
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.scalars import LossError
 from p2pnode.notices import notify
+from p2pnode.paths import exists
 from p2pnode.protocols.spsa.calibration import NUM_BATCHES, PASSES_MAX, calibrate
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE, NEW_RUN_HINT
@@ -51,7 +52,7 @@ def find_config(
             raise _unusable("an open swarm has no creator to calibrate a ScalarsConfig", "pass one")
         return task.scalars
     headers = [directory / name for name in (INITIAL_WEIGHTS_FILE, METADATA_FILE)]
-    header = next(filter(Path.exists, headers), None)
+    header = next(filter(exists, headers), None)
     if header is None:
         if is_guest and task.scalars is None:
             raise ConfigError(
