@@ -93,6 +93,9 @@ def test_sparse_halves_converge_after_healing(
     hub: Place, homes: list[dict[str, Any]], tmp_path: Path
 ) -> None:
     with start_swarm(tmp_path, "sparse", homes) as swarm:
+        # The half that yields loses the entries that the other has never received.
+        for member in swarm.members:
+            member.until(lambda status: status["ledger"]["authors"] == len(homes))
         partition(swarm, hub)
         apart = [member.status() for member in swarm.members]
         known_entries = [status["ledger_entries"] for status in apart]
