@@ -4,8 +4,6 @@ The demo does not use the relay, the DHT or the plain dial. Each of them could c
 bundle omits, so they are exercised here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

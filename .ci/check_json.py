@@ -3,8 +3,6 @@
 Only `.ci/run` uses this. It prints one line on success, and fails with the document otherwise.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

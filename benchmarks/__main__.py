@@ -4,8 +4,6 @@ A benchmark is a module or a package in this directory that can be run as a prog
 chosen benchmark is imported, because several need optional packages.
 """
 
-from __future__ import annotations
-
 import ast
 import runpy
 import signal

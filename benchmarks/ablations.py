@@ -4,8 +4,6 @@ A row switches one off in the product, on the workload that needs it. Both runs 
 A score is the worst member's accuracy in percent.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Mapping

@@ -4,8 +4,6 @@ The runs are variants of the scenario `attacks`, on skewed digits. The attackers
 last merges. A score is the accuracy of the worst honest node, in percent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Everything that the README and the benchmarks page show, by table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 

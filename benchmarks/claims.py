@@ -3,8 +3,6 @@
 Fashion-MNIST is read from P2PNODE_DATA, or downloaded.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Mapping

@@ -6,8 +6,6 @@
 The exit status is 1 if a run fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

@@ -7,8 +7,6 @@ each method and number of rounds, another seed chooses the learning rate and the
 The modes of p2pnode have their default settings.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections import defaultdict

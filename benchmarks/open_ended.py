@@ -5,8 +5,6 @@ slow link, in both directions, or the cap. A score is a member's mean over the l
 run. A run fails if it exceeds the cap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import partial

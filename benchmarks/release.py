@@ -8,8 +8,6 @@ It needs committed code, and an idle machine for the timings, which run last. Se
 benchmarks/README.md for the setup. The exit status is 1 if a run fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

@@ -4,8 +4,6 @@ Each device has 60 images of Fashion-MNIST, and trains as in the scenario `fleet
 as traffic. A row whose name ends in `-direct` repeats another, but every member publishes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial

@@ -12,8 +12,6 @@ needed, including `join` and `close`. Both members have an invitation, and start
 takes two idle cores for five minutes. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

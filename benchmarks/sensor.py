@@ -8,8 +8,6 @@ another program has read first. "Resident" counts them, once; "summed RSS" count
 processes map twice. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

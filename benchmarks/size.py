@@ -15,8 +15,6 @@ their own dtype. "Per round" divides the cost of all steps by the number of comp
 Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import cProfile
 import ctypes

@@ -4,8 +4,6 @@ Scripts train a character transformer in virtual time. Each run completes its le
 schedule. A figure is a loss on held-out text, of the worst saved file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Is p2pnode as good as FedAvg on a published benchmark, and with a thousand devices?"""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The published results: one line of JSON per run, all from the same state of the product."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

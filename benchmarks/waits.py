@@ -6,8 +6,6 @@ The guide's loop runs in virtual time, on skewed Fashion-MNIST. A small model tr
 updates travel as those of a large one would. Encoding them takes no time here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial

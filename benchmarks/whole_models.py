@@ -3,8 +3,6 @@
 The nodes are simulated, and have skewed shards of Fashion-MNIST.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import replace

@@ -7,8 +7,6 @@ machine, use `--join @FILE` or `--join -`.
 Source: `arg_start` and `arg_end` in proc(5). PostgreSQL and curl hide passwords the same way.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """The commands of `p2pnode`, as one typer application."""
 
-from __future__ import annotations
-
 import importlib
 import platform
 from typing import Annotated, Any

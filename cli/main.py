@@ -5,8 +5,6 @@ its own handlers. It imports little, so that Ctrl-C works from the start. An err
 `p2pnode: message [code]`. `P2PNODE_DEBUG=1` adds the traceback.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import signal

@@ -1,7 +1,5 @@
 """The flags that configure a node, and their conversion to a `Config`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from inspect import Parameter, Signature, signature

@@ -4,8 +4,6 @@ plotille draws in the terminal. Each curve ends in its letter from the legend, s
 optional. Image files need matplotlib (the `plot` extra).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import cycle
 from pathlib import Path

@@ -4,8 +4,6 @@ The result goes to stdout, and everything else to stderr. Rich decides about col
 and `TERM=dumb` are honored, and only a terminal gets animations (clig.dev).
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

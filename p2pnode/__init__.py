@@ -4,8 +4,6 @@ The public names are imported on first use, so that importing this package, or r
 loads neither libp2p nor torch.
 """
 
-from __future__ import annotations
-
 import importlib
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Module for `python -m p2pnode`, which is the same as the `p2pnode` command."""
 
-from __future__ import annotations
-
 import importlib
 
 if __name__ == "__main__":

@@ -4,8 +4,6 @@ A container or a cluster job sees all CPUs of its machine, but may use only a fe
 that number wait for each other while the kernel throttles them.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ An error's message is for people and may change. Programs and tests read its `co
 Messages never contain an invitation, because `redact` removes them.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The style of all figures. They need matplotlib (the `plot` extra)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Report changes to the user's model or node on stderr, where the user of a training loop looks."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from contextlib import AbstractContextManager, nullcontext, suppress

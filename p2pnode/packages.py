@@ -1,7 +1,5 @@
 """Report a missing optional dependency before the import that would fail."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 from p2pnode.errors import ConfigError, ErrorCode

@@ -4,8 +4,6 @@
 failure of its disk for a missing file would replace its key or its samples, or abandon its run.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The figures of one evaluation, which travel from the trainer to the node's status."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import KW_ONLY, dataclass, fields
 

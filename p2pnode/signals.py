@@ -6,8 +6,6 @@ a loop's node, must outlive it, or its last steps could not be saved. They end w
 tells them to, or when it dies.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Errors caused by peers."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

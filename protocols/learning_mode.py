@@ -12,8 +12,6 @@ A user's mode need not handle pauses; see `pausing`.
 `modes.py` lists the built-in modes, and examples/research/random_walk.py is a small example.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Protocol

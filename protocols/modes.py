@@ -5,8 +5,6 @@ the core calls modes in this order, and invitations encode a mode as its index i
 so new modes go last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from pkgutil import resolve_name

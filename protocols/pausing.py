@@ -6,8 +6,6 @@ like a slow round. That covers `p2pnode pause`, idling, a spent privacy budget a
 A member that has completed its plan must not hold up the others, so its rounds take no steps.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ Imports are lazy, so a process without torch can name a rule that another proces
 from our own registries are imported, never paths from user or peer input.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from difflib import SequenceMatcher
 from pkgutil import resolve_name

@@ -12,8 +12,6 @@ This module is the same for all modes. `p2pnode.node.jobs.bursts` decides whethe
 satisfied, and a progress record tells the others.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pnode.protocols.api.events import Pause, PauseReason

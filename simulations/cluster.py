@@ -6,8 +6,6 @@ that run ends if a process is lost, because its optimizer state and sample order
 is left running on the cluster, even after an interrupt.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

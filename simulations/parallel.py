@@ -4,8 +4,6 @@ A worker that dies counts as one failed run. No process is left behind, even aft
 interrupt.
 """
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed

@@ -3,8 +3,6 @@
 The frames have the same format as those of real daemons. Capturing them doesn't change the trace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from p2pnode.protocols.core.status import CoreStatus

@@ -1,7 +1,5 @@
 """The result of a run, as a record and as a JSON document (docs/reference/cli.md)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field, fields

@@ -4,8 +4,6 @@ The decisions are made elsewhere: exchanges by the cores, packet loss by the rul
 the nemesis.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import time

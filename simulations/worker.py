@@ -1,7 +1,5 @@
 """Run scenarios in a child process, whose death ends only one run."""
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Configures the test session: its environment, its plugins and the default selection."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

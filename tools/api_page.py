@@ -4,8 +4,6 @@
 the signatures and the Google-style docstrings, so that it can be read without building the site.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import pkgutil

@@ -7,8 +7,6 @@ share of the time for which devices were awake since the line before, and the ac
 serve on all classes.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -4,8 +4,6 @@
 public.
 """
 
-from __future__ import annotations
-
 import inspect
 import pkgutil
 import re

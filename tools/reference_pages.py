@@ -6,8 +6,6 @@ This fills the blocks between `<!-- generated: NAME -->` and `<!-- end -->`. The
 written by hand. To change a description, edit the command's help or the field of `Config`.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterable, Sequence

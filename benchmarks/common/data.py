@@ -4,8 +4,6 @@ Files are read from the directory in `P2PNODE_DATA`, and downloaded if they are 
 ever sees the held-out data, not even for validation.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass

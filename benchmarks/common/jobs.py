@@ -4,8 +4,6 @@ The processes are forks, which inherit the imports. They lack torch's threads, s
 compute with several threads before it calls `run_jobs`.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

@@ -4,8 +4,6 @@ They delay IP packets, so TCP's congestion control and the socket buffers act as
 proxy would hide both. Each host is a network namespace with a TUN device, which needs privileges.
 """
 
-from __future__ import annotations
-
 import fcntl
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """What benchmarks with real processes have in common."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

@@ -1,7 +1,5 @@
 """The figures of runs, and their presentation as means in Markdown tables."""
 
-from __future__ import annotations
-
 import math
 import os
 import statistics

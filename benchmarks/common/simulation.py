@@ -1,7 +1,5 @@
 """Simulations whose failure must not become a figure."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import p2pnode

@@ -6,8 +6,6 @@
 Each prints one line of JSON per run. The exit status is 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

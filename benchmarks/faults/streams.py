@@ -4,8 +4,6 @@ Each device sees six or seven of Fashion-MNIST's classes, and only the late one 
 The contrast of all images falls to a half during the second quarter of the run. Linux only.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """An MLP on Fashion-MNIST at half its resolution."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import torch

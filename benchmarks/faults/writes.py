@@ -4,8 +4,6 @@ Each evaluation copies the local model into a temporary file, which is usually d
 kernel has written it. Linux counts those bytes as written, and again as canceled.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -9,8 +9,6 @@ is *behind* an arm if it ends over two points below it. The exit status is 1 if 
 behind plain averaging or the best member alone.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -4,8 +4,6 @@ All arms have the same data, initial weights and learning rate. In an open-ended
 at the same steps in all arms, and stop together. A score is that of the worst saved model.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace

@@ -1,7 +1,5 @@
 """The drawn runs of a release. Nothing was chosen or repaired by looking at them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Finds a run's learning rate as its user would: by trying rates on one machine with IID data."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from functools import cache

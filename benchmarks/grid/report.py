@@ -1,7 +1,5 @@
 """Compares the default rule with the other arms. A run counts with the mean of its seeds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from statistics import fmean, median

@@ -1,7 +1,5 @@
 """Draws an ordinary run from a seed. Nothing here depends on how p2pnode would do in it."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections.abc import Callable

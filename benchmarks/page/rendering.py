@@ -1,7 +1,5 @@
 """Fills the templates in this directory. They state no measured number themselves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

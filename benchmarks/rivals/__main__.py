@@ -7,8 +7,6 @@ Makes one race for each combination of the options. It needs Linux, root, `ip` a
 benchmarks/rivals/README.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

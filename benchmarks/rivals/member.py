@@ -1,7 +1,5 @@
 """The model, the optimizer and the step that all scripts share. This does not import p2pnode."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

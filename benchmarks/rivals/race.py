@@ -1,7 +1,5 @@
 """Starts the scripts of one race, each on its own host, and finds the time of its finish."""
 
-from __future__ import annotations
-
 import json
 import math
 import multiprocessing

@@ -1,7 +1,5 @@
 """Formats races as a Markdown table and as a plot."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from statistics import fmean

@@ -1,7 +1,5 @@
 """The settings of a race. Both environments import this module, so it has no dependencies."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 # The variants of each system. The first is the default.

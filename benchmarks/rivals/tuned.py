@@ -1,7 +1,5 @@
 """The published race: all systems with their tuned settings, one directly after the other."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import asdict

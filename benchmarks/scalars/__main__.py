@@ -3,8 +3,6 @@
 To compare them, run `python -m benchmarks measure scalars_rivals`.
 """
 
-from __future__ import annotations
-
 import argparse
 
 from benchmarks.scalars import rivals

@@ -1,7 +1,5 @@
 """The peak memory of a real daemon that fine-tunes distilgpt2, beyond its imports. Linux only."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The default adapter changes only later layers, so it learns the same as with the whole model.
 """
 
-from __future__ import annotations
-
 import runpy
 from copy import deepcopy
 from functools import cache, partial

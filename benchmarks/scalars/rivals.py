@@ -5,8 +5,6 @@ All get the forward passes of four nodes with `STEPS` steps. MeZO (Malladi et al
 server, and four clients with p2pnode's shards and loss, which all probe the same directions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 

@@ -4,8 +4,6 @@ A node's *view* holds its own latest entries, but not yet its peers'. The *agree
 with which all end. The reviews need `transformers`, and download DistilRoBERTa.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial

@@ -6,8 +6,6 @@
 The exit status is 1 if a figure has left its margin, for better or for worse.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from contextlib import closing

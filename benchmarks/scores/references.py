@@ -1,7 +1,5 @@
 """The figures that each run is known to give, and how far another CPU may stray from them."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

@@ -3,8 +3,6 @@
 Most end before they converge, because a worse rule would otherwise catch up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -5,8 +5,6 @@ the rows, columns and test split of FLamby (du Terrail et al. 2022, arXiv 2210.0
 directories are scored on the test rows of all hospitals, which no command has seen.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import time

@@ -6,8 +6,6 @@ site is scored on its own test rows. The baselines are scikit-learn's defaults o
 without identifiers and dates.
 """
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

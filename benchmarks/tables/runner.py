@@ -4,8 +4,6 @@ The forks inherit this process's imports, which would otherwise take most of a r
 compute with torch before forking, because its threads don't survive that.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """The grid draws all kinds of runs, treats its arms alike, and counts their misses."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from functools import partial

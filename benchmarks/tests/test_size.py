@@ -1,7 +1,5 @@
 """`size` counts rounds correctly."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

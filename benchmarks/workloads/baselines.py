@@ -3,8 +3,6 @@
 With validation data, a baseline keeps its best epoch, as the members' script does.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections import deque

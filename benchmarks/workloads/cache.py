@@ -4,8 +4,6 @@ The key covers the contents of tensors, and the whole source file of each functi
 `joblib.Memory` would hash a function among the arguments only by its name.
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import sys

@@ -4,8 +4,6 @@ In virtual time, only a script's steps and the links take time, and a seed repea
 machine. Real processes meet on loopback, and their results depend on the machine's load.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import importlib

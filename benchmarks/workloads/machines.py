@@ -1,7 +1,5 @@
 """The two ways to run a site's script: in virtual time, or in a real process with a real node."""
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 import traceback

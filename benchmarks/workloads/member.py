@@ -1,7 +1,5 @@
 """What a member's script is given, and the clock that imitates and times its machine."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, MutableSequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The models of the workloads. They are small, so that four members fit on two cores."""
 
-from __future__ import annotations
-
 from typing import Self
 
 import torch

@@ -1,7 +1,5 @@
 """A model and how to train it, as chosen for one machine. Members and baselines use the same."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace

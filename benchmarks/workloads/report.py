@@ -1,7 +1,5 @@
 """The tables of all workloads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from statistics import fmean
 

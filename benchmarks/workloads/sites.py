@@ -1,7 +1,5 @@
 """The data of the workloads, divided among a few sites."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import math

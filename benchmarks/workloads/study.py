@@ -1,7 +1,5 @@
 """What the people at the sites do: they start scripts, wait, and suffer power cuts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, MutableSequence, Sequence
 

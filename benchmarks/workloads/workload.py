@@ -1,7 +1,5 @@
 """A workload is a script, its sites, their links, and optional faults."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal

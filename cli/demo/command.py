@@ -5,8 +5,6 @@ stops them at the end. It leaves no process behind, and no file unless `--keep` 
 `targets.py` defines the target.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

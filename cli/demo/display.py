@@ -1,7 +1,5 @@
 """Show the demo's progress, and its final comparison of training alone and together."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any

@@ -5,8 +5,6 @@ cleanly. Each also stops when its stdin closes, so that none outlives a demo tha
 processes that the demo has started are ever signaled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

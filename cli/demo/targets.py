@@ -3,8 +3,6 @@
 A value that a node hasn't reported yet counts as missing. It is never guessed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`p2pnode check`: try a task before a node runs it. `tasks/runner/inspection.py` does the work."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Iterator
 from contextlib import redirect_stdout

@@ -5,8 +5,6 @@ They use the daemon's control socket, whose permissions decide who may run them.
 learn of the change after the next start.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The `p2pnode dashboard` command, and a way for other commands to start it as a child process."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """The `p2pnode doctor` command: the part of a node's status that explains its connections."""
 
-from __future__ import annotations
-
 import typer
 
 from p2pnode.cli.node.status_view import doctor_lines

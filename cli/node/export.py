@@ -1,7 +1,5 @@
 """`p2pnode export` writes a model of a node, and `p2pnode rollback` returns its swarm to one."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

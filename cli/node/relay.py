@@ -4,8 +4,6 @@ The relay's address must outlive the process, because members store it. So the k
 kept in the data directory, and a port that is taken is an error. Nothing here may import torch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

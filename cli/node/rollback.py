@@ -3,8 +3,6 @@
 This only adds files, so it needs no lock. A running node finds the order within a second.
 """
 
-from __future__ import annotations
-
 import secrets
 import shutil
 from dataclasses import replace

@@ -4,8 +4,6 @@
 stderr. The daemon itself is `p2pnode.node.daemon`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import logging

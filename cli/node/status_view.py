@@ -1,7 +1,5 @@
 """Format a `NodeStatus` as text for `p2pnode status`, `doctor` and `peers`."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`p2pnode predict`: use a model from `p2pnode train`, without a node."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Annotated

@@ -4,8 +4,6 @@ Everything goes to stderr. A terminal gets a live display, and any other stream 
 now and then. Rich decides about color, so `NO_COLOR` and `TERM=dumb` are honored.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence

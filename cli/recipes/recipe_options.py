@@ -1,7 +1,5 @@
 """The settings of the node of `p2pnode train`, and messages that name its flags."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The flags with which `train` chooses a run, and the messages that mention them."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated

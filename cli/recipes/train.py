@@ -1,7 +1,5 @@
 """`p2pnode train`: its flags. Its stages are in `train_run`, which imports torch."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Annotated, Any

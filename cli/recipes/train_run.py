@@ -1,7 +1,5 @@
 """The stages of `p2pnode train`, and its output. The training is in `p2pnode.recipes`."""
 
-from __future__ import annotations
-
 import json
 import select
 import shlex

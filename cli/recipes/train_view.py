@@ -1,7 +1,5 @@
 """Format the result of `p2pnode train`."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path

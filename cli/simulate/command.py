@@ -5,8 +5,6 @@ It runs the same plans as `p2pnode.simulate`.
 The `simulations` package imports torch, so it is imported only when the command runs.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Iterator, Mapping

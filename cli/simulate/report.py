@@ -1,7 +1,5 @@
 """Print the results of `p2pnode simulate`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Show how a scenario divides its samples among the nodes (`simulate --show-split`)."""
 
-from __future__ import annotations
-
 from statistics import mean, median
 from typing import TYPE_CHECKING
 

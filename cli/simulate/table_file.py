@@ -1,7 +1,5 @@
 """Write the curves of a simulation to a file (`simulate --out`)."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Mapping, Sequence
 from pathlib import Path

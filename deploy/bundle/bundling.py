@@ -10,8 +10,6 @@ sdist builds with hatchling alone. Every build also leaves the bundle in the rep
 ignores it, because a script in the repository's root imports the sources.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

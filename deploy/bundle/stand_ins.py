@@ -6,8 +6,6 @@ missing module fails as usual. The names in a stub work in annotations, `isinsta
 `except` clauses, but calling them raises TypeError.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import cache
 from importlib.abc import Loader, MetaPathFinder

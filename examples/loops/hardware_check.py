@@ -10,8 +10,6 @@ slow CPU, try `--digits --steps 200 --width 8`.
 The exit status is 1 if something is wrong. Please post the output in an issue, either way.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

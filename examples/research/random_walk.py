@@ -11,8 +11,6 @@ with its author's signature. Source: Ormándi, Hegedűs and Jelasity 2013.
 and training jobs of `models` mode.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from p2pnode.protocols.api.effects import Merge, MergeInput, TrainModel

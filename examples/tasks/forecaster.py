@@ -5,8 +5,6 @@
 Each node is one weather station. The data is synthetic: a daily and a yearly cycle, plus noise.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -5,8 +5,6 @@
 TEXT names any text file. The default is Python's built-in documentation.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from pathlib import Path

@@ -6,8 +6,6 @@ Each file holds one sample: four numbers, and a class from 0 to 2. An unreadable
 and reported by `p2pnode status`. Start with at least thirty files.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -8,8 +8,6 @@ otherwise once their data differ.
 The images are the digits that come with p2pnode; replace them with your own.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F

@@ -11,8 +11,6 @@ al. 2023, arXiv 2305.17333). Each step runs the whole model twice. An export loa
 Data: sentence polarity dataset 1.0 (Pang and Lee, ACL 2005).
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache, partial
 

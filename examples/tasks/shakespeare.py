@@ -11,8 +11,6 @@ that holds the speaker's name and a colon, as in tinyshakespeare:
 https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

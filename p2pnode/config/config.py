@@ -5,8 +5,6 @@ is the key. `loading.py` reads the values from their sources. Limits that users 
 `p2pnode.protocols.wire.limits`.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import shlex

@@ -3,8 +3,6 @@
 The end of a range is exclusive, and "24:00" is the end of the day. This module reads no clock.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -24,8 +24,6 @@ checksum.
 Sources: Bitcoin's base58check, and Magic Wormhole's codes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

@@ -1,7 +1,5 @@
 """The settings that a trainer reads, and the function that declares a setting."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from p2pnode.config.privacy import EXAMPLE, Private

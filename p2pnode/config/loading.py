@@ -4,8 +4,6 @@ Later sources override earlier ones, as in Flower and Psyche: defaults, file, en
 An unknown key is an error that names the place where it was set.
 """
 
-from __future__ import annotations
-
 import difflib
 import os
 import re

@@ -3,8 +3,6 @@
 This module does not import libp2p.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from ipaddress import ip_address, ip_network

@@ -3,8 +3,6 @@
 This module imports neither torch nor Opacus, because the node's process imports it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 
 from p2pnode.errors import ConfigError, ErrorCode, invalid_value, with_hints

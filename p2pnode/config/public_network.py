@@ -1,7 +1,5 @@
 """The entry points of the public libp2p network, and what a node reveals by using it."""
 
-from __future__ import annotations
-
 import re
 
 from p2pnode.errors import ConfigError, ErrorCode

@@ -1,7 +1,5 @@
 """Upload and download limits, and their effect on timeouts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pnode.config.units import format_size

@@ -5,8 +5,6 @@ variables that look like settings. Values are checked too, so that a mistake suc
 `P2PNODE_PORT=4001` remains an error.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

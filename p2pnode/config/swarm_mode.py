@@ -4,8 +4,6 @@ The swarm's creator chooses it, and every invitation carries it. A new member th
 to know it: `mode = "auto"` takes it from the invitation.
 """
 
-from __future__ import annotations
-
 from p2pnode.protocols.modes import LEARNING_MODES
 
 AUTO = "auto"

@@ -1,7 +1,5 @@
 """Write settings as the commented config file that `p2pnode init` creates."""
 
-from __future__ import annotations
-
 import json
 import textwrap
 from dataclasses import asdict

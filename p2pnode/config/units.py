@@ -4,8 +4,6 @@ Units are SI (kB = 1,000 bytes) or IEC (KiB = 1,024 bytes). A lowercase b is rej
 could mean bits.
 """
 
-from __future__ import annotations
-
 import re
 from fractions import Fraction
 

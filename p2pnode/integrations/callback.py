@@ -4,8 +4,6 @@ It joins the swarm, swaps the shared weights into the model for evaluation and s
 metrics on which the trainer decides. Each framework's callback decides when to do so.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from functools import partial

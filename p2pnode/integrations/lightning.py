@@ -4,8 +4,6 @@ The shared weights replace the local ones between epochs, while the model is val
 when training ends. In a distributed job, rank 0 runs the node.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 from collections.abc import Iterator, Mapping

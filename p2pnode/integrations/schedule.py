@@ -5,8 +5,6 @@ if they are closer than every member's interval, and than `SPAN_MAX`. All member
 together get the same verdict.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

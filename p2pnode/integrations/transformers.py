@@ -5,8 +5,6 @@ loaded before the trainer's last evaluation and checkpoint, so `load_best_model_
 too. In a distributed job (`torchrun`, `accelerate launch`), rank 0 runs the node.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

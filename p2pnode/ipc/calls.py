@@ -4,8 +4,6 @@ They share one socket with the node's requests (`messages.py`). Calls begin in t
 they were made, and a slow call does not delay the next.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any, Literal

@@ -20,8 +20,6 @@ A field may have any type that msgspec supports, or be a `Path`, which is sent a
 A union may contain at most one dataclass.
 """
 
-from __future__ import annotations
-
 import os
 import traceback
 from collections.abc import Iterable, Mapping

@@ -6,8 +6,6 @@ losses and counts, because the node shows them to its owner. Nothing that peers 
 them: messages, but also the pace and length of rounds, and refused merges.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

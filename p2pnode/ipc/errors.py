@@ -1,7 +1,5 @@
 """Errors of a trainer, as the node sees them."""
 
-from __future__ import annotations
-
 import logging
 
 from p2pnode.errors import ErrorCode, P2PNodeError, split_hints

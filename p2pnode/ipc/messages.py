@@ -8,8 +8,6 @@ Models are not sent in messages. They are files in the blob directory (`Start.bl
 after its digest in hex.
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Any

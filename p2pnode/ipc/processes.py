@@ -1,7 +1,5 @@
 """Start the other process of a member with the same Python, and the same packages."""
 
-from __future__ import annotations
-
 import os
 import re
 import site

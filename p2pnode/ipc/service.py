@@ -5,8 +5,6 @@ and waits for requests in another thread. A child process ends when its node end
 job's signals and writes nothing to the node's stdout. This module does not import torch.
 """
 
-from __future__ import annotations
-
 import ctypes
 import faulthandler
 import io

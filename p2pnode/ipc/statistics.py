@@ -5,8 +5,6 @@ publishes none, because exact statistics are outside its guarantee. Suppressing 
 rule of thumb from statistical disclosure control, and no guarantee.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import Callable, Mapping

@@ -6,8 +6,6 @@ that it has measured (after Jacobson 1988), since killing a slow process by mist
 Only time in which the parent was awake counts, so suspending the machine kills no process.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Changes to some of a parameter's values, which a learner hands to its host."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from torch import Tensor

@@ -3,8 +3,6 @@
 docs/design/core.md lists all checks, and the ways in that use each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain
 

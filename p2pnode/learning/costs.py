@@ -5,8 +5,6 @@ the model, which is nearly all that matters for a large one.
 `python -m benchmarks size` measures a training loop.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Name a model by its weights."""
 
-from __future__ import annotations
-
 import hashlib
 
 import torch

@@ -1,7 +1,5 @@
 """Run a model's forward pass: on inputs of any structure, and with other weights."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any

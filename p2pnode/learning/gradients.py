@@ -8,8 +8,6 @@ Sources: Vogels et al. 2019, "PowerSGD", arXiv 1905.13727; Dettmers 2016, "8-bit
 parallelism in deep learning", arXiv 1511.04561.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from itertools import accumulate

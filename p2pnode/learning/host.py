@@ -7,8 +7,6 @@ A learner reaches local data only through its host. So a differentially private 
 `validation` and reports no losses to act on, gives it nothing that peers could notice.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 

@@ -5,8 +5,6 @@ gradient is negative. So this needs no further forward pass. It only reads, and 
 just leaves a window without a summary.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection
 from contextlib import suppress

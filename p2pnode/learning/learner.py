@@ -1,7 +1,5 @@
 """The interface of a learner, which decides what a node sends to peers and takes from them."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar
 

@@ -5,8 +5,6 @@ performs poorly on local data, so only an implausible checkpoint is refused. `gu
 happens if any other checkpoint is worse than the previous model.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any

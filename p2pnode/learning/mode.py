@@ -1,7 +1,5 @@
 """Choose the learning mode for a task's model."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

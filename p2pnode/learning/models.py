@@ -9,8 +9,6 @@ momentum is what makes infrequent exchanges pay off (measured on digits with 4 n
 alpha 0.3; see `tasks/digits.py`).
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping

@@ -5,8 +5,6 @@ stays in evaluation mode, whatever the script does with its model. It then no lo
 that overshoots, so gradients are clipped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -3,8 +3,6 @@
 Parameters change only through the sum of entries, so they are identical on all nodes.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Mapping

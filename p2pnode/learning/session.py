@@ -1,7 +1,5 @@
 """Answer a node's requests with a learner. Training loops and tasks differ only in their hosts."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Read the facts of a member's `Setup` from its optimizer and from its model's first layer."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from contextlib import ExitStack, suppress

@@ -7,8 +7,6 @@ Sources: partial model personalization (Pillutla et al. 2022, arXiv 2204.03809),
 parameter-efficient fine-tuning.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Callable, Collection, Iterable
 

@@ -5,8 +5,6 @@ its meaning is known: any other attribute could be a mean, a class weight or a c
 only affect training, such as a dropout rate, and layers that are kept local are left out.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Check the arguments of `join`, before anything is started."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

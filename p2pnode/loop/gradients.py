@@ -4,8 +4,6 @@ The node decides for whom a step waits; see `protocols.rounds.planned.gradients`
 clipped, and not each part: clipping the parts would mute the member that the model serves worst.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What a callback for a training framework needs of a member, beyond the methods of `Swarm`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from p2pnode.loop.link.planned import Comparison

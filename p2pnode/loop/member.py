@@ -3,8 +3,6 @@
 Under `torchrun`, every rank has a `Member`, but only rank 0 has a node.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Which model a training loop leaves the swarm with, and who has trained it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum, auto
 

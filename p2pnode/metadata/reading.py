@@ -1,7 +1,5 @@
 """`swarm_metadata`: read the values that a run was started with, before building a model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

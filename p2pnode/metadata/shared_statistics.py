@@ -5,8 +5,6 @@ weights. It then stops its node. The totals become part of the metadata that it
 passes to `join`, from which every guest reads them, early or late. So they never change.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping

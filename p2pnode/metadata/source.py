@@ -4,8 +4,6 @@ No member admits the caller, so an invitation keeps all of its uses. The data di
 read, so all ranks of a distributed job may do this.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Add up the statistics that the members of a swarm have published."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Files are opened read-only; not even a database journal is created.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Client of a running node's control socket. The server is `p2pnode.node.control`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

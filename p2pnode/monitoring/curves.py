@@ -1,7 +1,5 @@
 """Turn nodes' histories into curves of a metric against steps, the plan, time or bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

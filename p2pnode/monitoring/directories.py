@@ -1,7 +1,5 @@
 """Find the directories of nodes and of their runs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from pathlib import Path
 

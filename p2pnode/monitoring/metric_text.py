@@ -1,7 +1,5 @@
 """Format the metrics that a training loop reports. Their units are unknown, so none is added."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 

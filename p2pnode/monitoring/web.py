@@ -1,7 +1,5 @@
 """An HTTP server with limits on the number of connections and on the duration of a request."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging

@@ -1,7 +1,5 @@
 """Helpers for this node's own listen addresses."""
 
-from __future__ import annotations
-
 import errno
 
 from p2pnode.errors import ConfigError, ErrorCode

@@ -5,8 +5,6 @@ listener's reply with `verify_reply`. `access/policy.py` implements the check fo
 swarms.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from p2pnode.protocols.wire.identity import PeerId

@@ -7,8 +7,6 @@ stream may have. Nothing here waits or reads a clock.
 Based on dynamic right-sizing (Fisk and Feng 2001), with BBR's minimum of the round-trip times.
 """
 
-from __future__ import annotations
-
 import math
 
 GAIN = 1.5  # Bandwidth-delay products in flight. The excess reveals unused bandwidth.

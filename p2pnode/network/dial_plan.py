@@ -1,7 +1,5 @@
 """Validate a dial request and choose its addresses and timeouts. All transports share this."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ chosen is quoted. Lines are rate-limited per IP address and in total, so a flood
 disk. The next logged line reports how many were suppressed.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

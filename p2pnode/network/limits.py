@@ -1,7 +1,5 @@
 """Limits on a transport's frames, dials, connections and streams."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 
 YAMUX_WINDOW_BYTES = 256 * 1024  # The initial window of every stream (Yamux specification).

@@ -4,8 +4,6 @@ The soft limit is raised if necessary, and never lowered. If the hard limit is t
 does not start, because it would later have to refuse peers.
 """
 
-from __future__ import annotations
-
 import resource
 
 from p2pnode.errors import ConfigError, ErrorCode

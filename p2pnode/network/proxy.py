@@ -5,8 +5,6 @@ preference and not a rule: if one route fails, the other is tried. Credentials n
 `repr`, a message or an exception.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The arithmetic of upload and download limits. Nothing here waits or reads a clock."""
 
-from __future__ import annotations
-
 from p2pnode.config.rates import RATE_MIN
 
 # Idle time that a link may catch up on. More would exceed the rate right after a stall.

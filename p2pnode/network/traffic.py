@@ -1,7 +1,5 @@
 """Traffic counters, and the data cap that limits a transport's total wire bytes."""
 
-from __future__ import annotations
-
 import math
 import sys
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ never waits for bulk frames that were queued before it.
 The design follows httpcore's network backends and aioquic's split of protocol and I/O.
 """
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Run a node beside synchronous code, on an event loop in a thread of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Coroutine

@@ -1,7 +1,5 @@
 """The components of a running node."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pnode.config.config import Config

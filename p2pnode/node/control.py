@@ -5,8 +5,6 @@ who can open it controls the node. Requests are still not trusted: their size an
 limited, and a handler's exception becomes an error response with an `ErrorCode`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -7,8 +7,6 @@ rollback, it replaces its node with one in the new run. It prints nothing, and r
 through `logging` and a callback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -3,8 +3,6 @@
 The methods of `Node` with the same names document them.
 """
 
-from __future__ import annotations
-
 import time
 
 from p2pnode.errors import ConfigError, ErrorCode

@@ -8,8 +8,6 @@ The driver exists before the core does, so that components can be given its meth
 aioquic's asyncio adapter, it uses a single timer that is rearmed after each event.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Keep a node that is new to a trained swarm from answering with its untrained weights."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

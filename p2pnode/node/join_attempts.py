@@ -1,7 +1,5 @@
 """Record the failed dials of a node that no member has admitted yet, for its status."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 

@@ -9,8 +9,6 @@ appears in the status and never stops it. It stops by itself only at the end of 
 its first update if its setup is refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

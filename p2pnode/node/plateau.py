@@ -1,7 +1,5 @@
 """Decide whether a loss is still falling."""
 
-from __future__ import annotations
-
 import math
 
 PLATEAU_STEPS_MIN = 300

@@ -1,7 +1,5 @@
 """Log the core's reports, one line each."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from logging import DEBUG, INFO, WARNING

@@ -1,7 +1,5 @@
 """Answer the requests of the control API, for daemons and embedded nodes alike."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

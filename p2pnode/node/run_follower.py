@@ -1,7 +1,5 @@
 """Save what becomes of a node's run: its members, its end, and its final model."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

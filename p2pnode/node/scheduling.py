@@ -1,7 +1,5 @@
 """Timing rules shared by training jobs, evaluations and checkpoints."""
 
-from __future__ import annotations
-
 import time
 
 from p2pnode.config.config import Config

@@ -1,7 +1,5 @@
 """The steps of a clean stop, each with a time limit. `Node.stop` takes them in order."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

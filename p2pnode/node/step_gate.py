@@ -1,7 +1,5 @@
 """Tell a node's core whether it may take local steps, and if not, why."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pnode.config.config import Config

@@ -1,7 +1,5 @@
 """Detect that this machine was suspended, so that the node can replace its dead links at once."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

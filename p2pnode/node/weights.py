@@ -1,7 +1,5 @@
 """Weights, inputs and outputs as NumPy arrays, for the program that embeds a node."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any
 

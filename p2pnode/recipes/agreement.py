@@ -9,8 +9,6 @@
 Schemas, totals and descriptions come from peers, so they are untrusted input.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

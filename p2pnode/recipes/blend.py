@@ -4,8 +4,6 @@ A member's own models know neither its partners' classes nor their ranges of val
 the shared model, because the member's held-out examples can't reveal that loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

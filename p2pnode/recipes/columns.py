@@ -1,7 +1,5 @@
 """The columns of a table's model: their encoding, their validation, and the check of units."""
 
-from __future__ import annotations
-
 import math
 import reprlib
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ The verdict uses the log loss or the squared error. Accuracy can't tell two mode
 is rare.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

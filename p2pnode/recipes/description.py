@@ -1,7 +1,5 @@
 """The description of a table's inputs and model, on which all members agree."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from enum import StrEnum

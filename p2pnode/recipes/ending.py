@@ -4,8 +4,6 @@ Nothing here is sent to peers. Every score comes from models and weights that we
 the scored example. The networks' best round is still chosen on those examples.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

@@ -1,7 +1,5 @@
 """A table's rows as tensors."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

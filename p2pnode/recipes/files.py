@@ -3,8 +3,6 @@
 Every cell keeps its position in the file, so that an error can name it.
 """
 
-from __future__ import annotations
-
 import re
 import reprlib
 import unicodedata

@@ -5,8 +5,6 @@ example's role therefore must not depend on the order or the presence of differe
 rules out exact shares, and quotas per class.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Full-batch minimization, for the few weights of a linear model or a blend."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

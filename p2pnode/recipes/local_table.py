@@ -9,8 +9,6 @@ Fewer rows than that must not follow from the sums either, such as the only 1 in
 They are counted as if they had the column's most frequent value.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The file that marks a directory as a trained model, and records how it was trained."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -6,8 +6,6 @@ and strongest for the sines' amplitudes and the embeddings. With few or noisy ro
 close to logistic or ridge regression. With more evidence, single columns earn their detail.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

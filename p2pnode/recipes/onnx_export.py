@@ -4,8 +4,6 @@ The graph has one input per column, with the column's name and shape (rows,). It
 because torch can't export operations on strings.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Optimizer steps on one member's examples, with the swarm or alone."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable

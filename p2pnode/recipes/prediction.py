@@ -1,7 +1,5 @@
 """`predict_table`: apply the result of `p2pnode train` to new rows, without a node."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Keep copies of earlier models, because training again can make a model worse."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable
 from pathlib import Path

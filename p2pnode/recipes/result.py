@@ -1,7 +1,5 @@
 """The directory that `p2pnode train` writes and `p2pnode predict` reads."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The models that a member could fit to its table without p2pnode. They never leave the member."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from typing import Any

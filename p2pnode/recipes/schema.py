@@ -3,8 +3,6 @@
 A column that is left out here appears in nothing that is sent, not even by name.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ After each round, all members evaluate the same shared model, and pool their los
 select the same best model. See docs/design/runs.md.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Iterator

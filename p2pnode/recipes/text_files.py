@@ -4,8 +4,6 @@ Every row keeps its line, so that an error can name it. That is why CSV is split
 library: pandas pads short rows silently and doesn't report line numbers.
 """
 
-from __future__ import annotations
-
 import codecs
 import csv
 import io

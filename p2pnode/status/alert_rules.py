@@ -5,8 +5,6 @@ here and an entry to docs/reference/troubleshooting.md. The component that detec
 only records it; `AlertLog` logs it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

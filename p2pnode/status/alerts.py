@@ -5,8 +5,6 @@ dashboard, the node's log and a training loop's stderr all render that one list.
 documented in docs/reference/troubleshooting.md.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable

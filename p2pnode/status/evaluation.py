@@ -4,8 +4,6 @@ Members evaluate at different moments, and therefore usually different versions 
 Every record names its version, and the pooled figures state whether they describe a single one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

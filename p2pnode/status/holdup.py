@@ -1,7 +1,5 @@
 """Explain whom a member of a planned run is waiting for, and how a person can end the wait."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

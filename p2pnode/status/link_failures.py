@@ -4,8 +4,6 @@
 system or from a library. Every reason that a program acts on is a member of `LinkFailure`.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

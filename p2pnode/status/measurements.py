@@ -1,7 +1,5 @@
 """The figures that a node hands to its history and to its metric sinks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

@@ -9,8 +9,6 @@ Scores are averaged in groups of at least `min_count` before they enter a histog
 predictions and hits per class are exact, and can be below `min_count`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Records that describe a node's connectivity. They are part of `NodeStatus`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -5,8 +5,6 @@ which each field name is a key. Sizes are in bytes. A name that ends in `_s` is 
 time since an event, in seconds. None means unknown or not applicable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Describe the use of a node's privacy budget."""
 
-from __future__ import annotations
-
 import math
 
 from p2pnode.config.privacy import EPSILON_MAX

@@ -1,7 +1,5 @@
 """How far the members of a run are, and the record of who has trained its model."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

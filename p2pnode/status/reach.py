@@ -4,8 +4,6 @@ The verdict comes from the addresses alone, so a firewall can still block an inv
 the internet. A guest is therefore warned only when its dials fail; the inviter is warned at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from ipaddress import ip_address
 from typing import Any

@@ -4,8 +4,6 @@ Unknown keys are ignored and missing keys take their defaults, so a client can r
 daemon of another version.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

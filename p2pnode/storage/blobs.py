@@ -7,8 +7,6 @@ from it.
 No blob survives a restart.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ size and SHA-256 has been committed next to it. Until then, the previous checkpo
 that doesn't match its note is never used and never deleted: it is quarantined.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace

@@ -4,8 +4,6 @@ They protect against accidents only, because anyone who can write to the data di
 them. They correct no errors: damaged data is not used.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 CHECKSUM_BYTES = 8  # One corruption in 2^64 goes undetected.

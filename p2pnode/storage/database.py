@@ -11,8 +11,6 @@ Source: the SQLite documentation on WAL, on `quick_check` and on how databases g
 particular, a log must only ever be paired with the database that it belongs to.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress

@@ -4,8 +4,6 @@ They are thinned out so that the gaps between them grow with their age. Of many 
 succession, as a hostile member can cause, the first therefore stays. Reading needs no lock.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Only the owner may access the directory and the keys. This module never overwrites a key.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -8,8 +8,6 @@ This relies on a guarantee of ext4, XFS and btrfs: a rename is atomic, and durab
 directory is synced. See Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

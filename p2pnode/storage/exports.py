@@ -1,7 +1,5 @@
 """What an exported model is: the model that a node serves, as a safetensors file."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Each member compares the record with its own arguments. So it can refuse a membe
 turns the option on.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path

@@ -9,8 +9,6 @@ A kill or a full disk can truncate the last line. The next write removes that li
 skip any line that they cannot parse. docs/how-to/monitoring.md lists the keys of a row.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -5,8 +5,6 @@ Stored batches only supplement that checkpoint: those above it shorten what a cr
 below it can be served to peers after a restart. They may have gaps.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import struct
 from collections.abc import Iterable

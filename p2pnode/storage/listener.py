@@ -3,8 +3,6 @@
 Programs that clean scratch and temporary directories remove old sockets, even those in use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@ On a cluster, several machines see one directory. A process id means nothing on 
 in another container, so no message names one without saying where it is valid.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

@@ -1,7 +1,5 @@
 """Store a run's metadata in the header of its initial weights, which newcomers download."""
 
-from __future__ import annotations
-
 import base64
 import json
 from contextlib import suppress

@@ -5,8 +5,6 @@ with `fsGroup`. A node therefore restricts its own files again, instead of askin
 never changes a directory that may have another purpose, and never loosens anything.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import stat

@@ -4,8 +4,6 @@ The node's identity, the swarm's keys and members, the privacy budget and buffer
 outside of these directories, and so hold for all runs. Reading needs no lock.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ The format (huggingface/safetensors) is an eight-byte length, a JSON header, and
 gaps. As in the library's files, wider element types come first, so that every tensor is aligned.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

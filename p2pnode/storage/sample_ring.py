@@ -6,8 +6,6 @@ sample is one small sequential write, which suits flash memory. A record that a 
 or that is being written at the moment, fails its checksum and is skipped.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -4,8 +4,6 @@ Damaged state is quarantined and reported, never deleted. All calls block on the
 node makes them in `DiskWriter`'s thread.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import time

@@ -5,8 +5,6 @@ in the header of the initial weights, and members with other bases never exchang
 coefficients start at zero, so a guest builds the initial weights instead of fetching them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from fnmatch import fnmatchcase

@@ -8,8 +8,6 @@ Sources: logit adjustment (Menon et al. 2021, arXiv 2007.07314), balanced softma
 arXiv 2007.10740), and for federated learning FedLC (Zhang et al. 2022, arXiv 2209.00189).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -4,8 +4,6 @@ The buffer lives in the training process and mirrors the node's ring file. Until
 that file, it consists of copies of its example, so a task is validated and tried without samples.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

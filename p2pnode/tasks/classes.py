@@ -4,8 +4,6 @@ They come from the task, from its data set (as in torchvision), or from the mode
 transformers).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pnode.errors import ConfigError, ErrorCode

@@ -1,7 +1,5 @@
 """Choose the torch device of a task, and treat all kinds of accelerator alike."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

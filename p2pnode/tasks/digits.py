@@ -8,8 +8,6 @@ Repository 1998, doi 10.24432/C50P49. This is its test part, as in scikit-learn'
 License: CC BY 4.0 (`digits.LICENSE`).
 """
 
-from __future__ import annotations
-
 from functools import cache
 from importlib import resources
 

@@ -5,8 +5,6 @@ It is used only if its SHA-256 matches, because nodes with different files would
 differently. Checksums cover the decompressed content, because mirrors recompress files.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import gzip

@@ -3,8 +3,6 @@
 Evaluation leaves the parameters unchanged, and runs one batch at a time.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

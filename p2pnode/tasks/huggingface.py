@@ -4,8 +4,6 @@ A data set is decoded once per process. Each node copies only its own shard, and
 test data, so the memory does not grow with their number.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial

@@ -9,8 +9,6 @@ test images are used: 8,000 for training and 2,000 for testing. Results are ther
 comparable with those on the usual split.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from functools import cache, partial

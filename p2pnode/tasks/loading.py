@@ -5,8 +5,6 @@ A task has a built-in name, or is named like all of the user's code; see `p2pnod
 Loading never runs a training step. torch is imported only when a task is made.
 """
 
-from __future__ import annotations
-
 import inspect
 from pathlib import Path
 

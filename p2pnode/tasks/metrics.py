@@ -5,8 +5,6 @@ A function is therefore called once, on all outputs. That needs memory, of which
 used. A mean and a torchmetrics object need no copy of the outputs.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import sys

@@ -13,8 +13,6 @@ Sources:
 * Natural owners: LEAF (Caldas et al. 2018, arXiv 1812.01097).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ Sources: stochastic weight averaging (Izmailov et al. 2018, arXiv 1803.05407, se
 `torch.optim.swa_utils.update_bn`, which accepts only tensors as inputs and leaves dropout on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 

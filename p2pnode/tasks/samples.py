@@ -5,8 +5,6 @@ may be larger than memory or augment on every access. An unreadable sample does 
 it is left out of its batch and recorded in `Samples.unreadable`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple

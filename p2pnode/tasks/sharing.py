@@ -1,7 +1,5 @@
 """The tensors that a task shares with peers; see `p2pnode.learning.sharing`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

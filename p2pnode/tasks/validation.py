@@ -4,8 +4,6 @@ Validation leaves the model unchanged: it runs in evaluation mode and takes no o
 layers are initialized here, however, so it must run under the initialization seed.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping

@@ -4,8 +4,6 @@ The name reaches the training process, which binds the arguments as `functools.p
 literals and paths are allowed, so nothing is evaluated or unpickled.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Mapping, Sequence

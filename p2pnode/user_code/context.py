@@ -1,7 +1,5 @@
 """Record for which node a task function is running, so that `swarm_metadata` needs no arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -3,8 +3,6 @@
 If no frame belongs to the user, the innermost frame is reported, so bugs in p2pnode stay visible.
 """
 
-from __future__ import annotations
-
 import os
 import sysconfig
 import traceback

@@ -4,8 +4,6 @@ Arguments may follow; see `arguments.py`. A name must come from the local user's
 from a peer or an invitation. `subject` is the setting that holds it, such as "task" or "merge".
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """Run a user's merge rule behind the checks that the built-in rules make themselves."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Load a user's learning mode, which takes the place of `models` mode in a node's core."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from inspect import isclass
 

@@ -1,7 +1,5 @@
 """Name a task function so that another process can load it. Nothing here imports the task."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -4,8 +4,6 @@ By default, Python doesn't fork a worker. The worker imports the program's modul
 receives its data as pickles.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import sys
 

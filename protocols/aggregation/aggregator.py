@@ -7,8 +7,6 @@ The *period* between two polls gives the usual member `poll_steps` steps. It is 
 data caps need that, or if many answers come too late.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import replace

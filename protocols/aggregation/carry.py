@@ -6,8 +6,6 @@ the node, so a busy or resting trainer delays nobody. A node has no torch, so th
 aggregator's entries enter a sum, so these floats need not agree between machines.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

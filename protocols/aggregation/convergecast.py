@@ -11,8 +11,6 @@ until it has answered. Each value goes to one parent, so none is counted twice, 
 poll at once.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace

@@ -8,8 +8,6 @@ The ledger shows whether a claim is true. A member that polls but does not publi
 while. Nobody is penalized for that, because relays can't know.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

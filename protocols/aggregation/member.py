@@ -10,8 +10,6 @@ the weights add up to 1, however many members arrive at once. If answers were lo
 dropped rounds, the count is still too low. The aggregator then scales the sum down.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Protocol

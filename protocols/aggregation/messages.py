@@ -1,7 +1,5 @@
 """The two messages of in-network aggregation: a poll goes down the overlay, and parts come back."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Annotated

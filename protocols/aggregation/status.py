@@ -1,7 +1,5 @@
 """What a member reports about in-network aggregation."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

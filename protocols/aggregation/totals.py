@@ -5,8 +5,6 @@ everyone. Totals take their place. They are unverified, like headers, so any dec
 to compute with.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import Any

@@ -6,8 +6,6 @@ those of the new ones, and whatever is missing from that has been lost. So a dep
 even if another member arrives, and so is a restart.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from p2pnode.protocols.aggregation.aggregator import COUNTED_POLLS

@@ -4,8 +4,6 @@ The driver executes them in order and answers with events. It never waits for a 
 does not fit into the peer's bounded queue is dropped.
 """
 
-from __future__ import annotations
-
 from dataclasses import field
 from enum import Enum
 

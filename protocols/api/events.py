@@ -3,8 +3,6 @@
 The driver passes them to `Core.handle`, one at a time.
 """
 
-from __future__ import annotations
-
 from dataclasses import field
 
 from p2pnode.protocols.api.model_state import Pace

@@ -6,8 +6,6 @@ matrix is replaced by its factors; see `p2pnode.learning.gradients`. A tensor wi
 has zeros, and the scale `NO_GRADIENT`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum, auto
 

@@ -4,8 +4,6 @@ A job is both an effect of the core and a request to the trainer. Its result is 
 answer and an event. Models are not part of either: they are blobs, referred to by digest.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from enum import Enum, auto

@@ -4,8 +4,6 @@ A link exists from `PeerUp` to `PeerDown`. Its mutable state is grouped by the c
 writes it; other components only read it. Times are seconds on the driver's clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The identity and history of a node's local model."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field

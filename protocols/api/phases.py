@@ -3,8 +3,6 @@
 `rounds.planned.mode` decides which conditions hold. Every start begins in `TRAINING` again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple

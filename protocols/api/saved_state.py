@@ -9,8 +9,6 @@ checkpoint or after it, never before. A model counts as merged from the moment i
 merge, which ensures that no model in the checkpoint is merged again (ARCHITECTURE.md, S2).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Annotated, NamedTuple
 

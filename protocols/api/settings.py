@@ -1,7 +1,5 @@
 """Settings of a core, fixed for its lifetime."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from hashlib import sha256
 

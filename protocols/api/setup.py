@@ -4,8 +4,6 @@ A learning rate or an input scale that is far from the others' is almost always 
 a class with another number. Each would ruin the shared model within a few rounds.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

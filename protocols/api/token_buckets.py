@@ -1,7 +1,5 @@
 """Token buckets for rate limits that reject excess traffic. Callers pass the time in seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from p2pnode.protocols.wire.limits import remember

@@ -1,7 +1,5 @@
 """The context of one call to `Core.handle`, and the interface for randomness."""
 
-from __future__ import annotations
-
 from collections.abc import MutableSequence, Sequence
 from typing import Any, Protocol
 

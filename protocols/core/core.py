@@ -8,8 +8,6 @@ clock, a socket, a file or global randomness. Peers only supply bytes, and whate
 The core knows how a node learns only through the `LearningMode` interface.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 It is never sent to peers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pnode.protocols.api.jobs import PrivacySpent

@@ -4,8 +4,6 @@ This module must not import torch: the daemon only names an encoding, and its tr
 loads it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import sha256
 from itertools import permutations

@@ -1,7 +1,5 @@
 """The interface of model encodings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Protocol
 

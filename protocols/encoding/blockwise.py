@@ -5,8 +5,6 @@ the scale is the block's largest magnitude divided by `LARGEST`. Small tensors, 
 integers are sent unchanged. Only the copies that peers receive are quantized.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

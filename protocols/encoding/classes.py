@@ -3,8 +3,6 @@
 Class names are not part of the schema, so a node that doesn't know them can still take part.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from hashlib import sha256

@@ -5,8 +5,6 @@ save it. A target network or an EMA teacher (DQN, BYOL, MoCo, DINO) needs no gra
 starts as a copy of trained parameters, and the script changes it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

@@ -5,8 +5,6 @@ JSON-like or bytes. The order of a mapping's keys is kept, but is not compared. 
 import torch.
 """
 
-from __future__ import annotations
-
 import re
 import reprlib
 from collections.abc import Mapping, Sequence

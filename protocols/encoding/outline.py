@@ -4,8 +4,6 @@ A schema's *outline* has one line per tensor, with its name and shape. A peer's 
 untrusted: it is only compared, and quoted when shown. This module must not import torch.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from hashlib import sha256

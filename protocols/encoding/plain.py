@@ -4,8 +4,6 @@ The layout is little-endian buffers in schema order, each padded to 8 bytes. Tha
 format, with the schema in place of its JSON header. Lengths and values are never trusted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

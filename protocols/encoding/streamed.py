@@ -3,8 +3,6 @@
 One tensor at a time is not enough, because an embedding can be half of a language model.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ tensor. The roles follow the code of Tian et al. (arXiv 2404.04616), which treat
 layers and running statistics separately.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -5,8 +5,6 @@ that both members report are compared, so a trait that one library version lacks
 fit into a frame, raises no alarm. This module must not import torch.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 

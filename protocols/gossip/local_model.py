@@ -4,8 +4,6 @@ This is shared by all modes that exchange whole models; each mode decides when t
 Every offer gets a new sequence number, so a node never signs two models under one number.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

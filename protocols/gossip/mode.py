@@ -7,8 +7,6 @@ with `ModelFetcher`, which decides what to fetch.
 An offer is accepted only if a member signed it, and no (author, sequence) pair is merged twice.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

@@ -16,8 +16,6 @@ never finish on a link that breaks more often than a transfer takes.
 * A partial model is dropped when it is stale, or when a newer model of its author is complete.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Offers received from other authors, and the checks that every offer must pass."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pnode.protocols.errors import RemoteError, Violation

@@ -22,8 +22,6 @@ Sources: Ormándi, Hegedűs and Jelasity (2013) and Hegedűs, Danner and Jelasit
 learning; De Vos et al. (2023) on drawing new partners in each round.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from enum import Enum

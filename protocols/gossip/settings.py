@@ -1,7 +1,5 @@
 """Settings of gossip learning."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

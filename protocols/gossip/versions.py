@@ -15,8 +15,6 @@ continues above that number (`LearnedModel.raise_sequence`). The node's own sign
 no other node can move its numbers, and replaying an old offer has no effect.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 

@@ -21,8 +21,6 @@ nodes with much data learn less from others: they end 0.1 points lower
 Age-weighted merging is from Ormándi, Hegedűs and Jelasity (2013). The bounds are ours.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -14,8 +14,6 @@ contributed. The two bytes before them hold the result of `EntryCode.state_after
 Sources: Tarr et al. 2019 (Secure Scuttlebutt); Haber and Stornetta 1991 (hash chains).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from dataclasses import dataclass
 from hashlib import sha256

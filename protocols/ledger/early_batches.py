@@ -1,7 +1,5 @@
 """A reassembly queue, as in TCP, for batches that arrive before their predecessors."""
 
-from __future__ import annotations
-
 from p2pnode.protocols.ledger.author_log import memory_bytes
 from p2pnode.protocols.wire.entries import SignedBatch
 from p2pnode.protocols.wire.identity import LogId

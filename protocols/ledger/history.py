@@ -17,8 +17,6 @@ the digest, and weigh as one author. Vectors are not signed. A false vector can 
 requests, or make a node fetch a checkpoint, which it then validates.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

@@ -25,8 +25,6 @@ happens when a virtual machine is reverted.
 Source: Tarr et al. 2019 (Secure Scuttlebutt).
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -11,8 +11,6 @@ forgetting changes it, and it is cheap to update. `ledger` decides which entries
 Source: Bellare and Micciancio 1997 (incremental hashing).
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

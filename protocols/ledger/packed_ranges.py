@@ -4,8 +4,6 @@ A restart or a rollback may concern the whole ledger. Decoding copies its entrie
 decoded in pieces of a bounded size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Settings of the two ledger modes: how entries are produced and how soon they are published."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import ClassVar

@@ -9,8 +9,6 @@ are therefore hashed in sorted order, and a path needs no left or right markers.
 Source: Wong and Lam 1999 (tree chaining).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from hashlib import sha256

@@ -12,8 +12,6 @@ was ever lost the same chance to stay, so a mass failure does not evict the earl
 This module never dials; `hyparview` decides when to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from functools import reduce
 

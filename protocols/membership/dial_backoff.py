@@ -4,8 +4,6 @@ Each failure doubles the wait, with jitter, up to `redial_s_max`. No peer is giv
 The table is bounded: it evicts the entry that expires first, which at worst causes one early dial.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pnode.protocols.api.effects import Dial

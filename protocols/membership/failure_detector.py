@@ -22,8 +22,6 @@ Sources: SWIM (Das, Gupta and Motivala 2002), §4.2; Lifeguard (Dadgar, Phillips
 §IV.A.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -10,8 +10,6 @@ run sends a second hello. Each side takes the other as an ordinary peer once it 
 that run, so a link outlasts the choice of the run.
 """
 
-from __future__ import annotations
-
 from p2pnode.protocols.api.effects import Hangup, Report, ReportKind
 from p2pnode.protocols.api.links import PENALTY_DUPLICATE, Link, LinkState
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest

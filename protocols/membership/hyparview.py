@@ -20,8 +20,6 @@ This differs from the paper (Leitão, Pereira and Rodrigues 2007) as follows:
 * In a small planned run, the view has room for all members, and each is dialed at once.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import chain

@@ -6,8 +6,6 @@ outlive the connection, as in gossipsub v1.1. They are never gossiped, so no pee
 another's reputation. The table is bounded and evicts the lowest scores first.
 """
 
-from __future__ import annotations
-
 import math
 
 from p2pnode.protocols.wire.identity import PeerId

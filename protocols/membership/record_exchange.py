@@ -8,8 +8,6 @@ and when to reconcile.
 Based on Scuttlebutt (Van Renesse et al. 2008), as used in Cassandra.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ and names the initial weights. Every member of the new run shows it in its `RunN
 others can follow without reaching the creator, and without trusting that member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -11,8 +11,6 @@ Nodes with the same records have the same members, whatever the order of arrival
 is full. A full roster admits nobody, so that a flood of identities cannot displace a member.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

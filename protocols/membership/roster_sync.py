@@ -5,8 +5,6 @@ when they connect, so that a member that was offline catches up (Demers et al. 1
 contains the swarm's next key, and is never sent to a non-member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Smoothed round-trip time, as in TCP (Jacobson and Karels 1988; RFC 6298)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 GAIN = 1 / 8  # Weight of a new measurement in the mean (alpha in the RFC).

@@ -12,8 +12,6 @@ A member listens before it asks. So of two members that start at once, at least 
 other, and both then have both notices. Members that cannot reach each other start separate runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ its way into a run. Between two members that are training, it is closed like any
 A training node without a free link keeps only the visitors that are entering its run.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@
 This module must not import torch: the daemon only names a rule, and its training process loads it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 

@@ -23,8 +23,6 @@ A model with a constant layer, where the local model has learned something, is l
 correlation is undefined, and it has nothing to contribute.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

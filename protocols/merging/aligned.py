@@ -13,8 +13,6 @@ merely permuted is matched exactly. Matching never changes what a model computes
 not a plain chain, no unit moves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

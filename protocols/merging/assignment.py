@@ -5,8 +5,6 @@ Volgenant 1987, in the form of Crouse 2016). Each step is one numpy pass over a 
 not needed. The running time is bounded for any scores, because they derive from peers' models.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

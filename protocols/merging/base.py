@@ -9,8 +9,6 @@ A rule that works on one tensor at a time passes a function to `merge_tensors`; 
 shortest example. A rule that first compares whole models does so in its own `merge` method.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

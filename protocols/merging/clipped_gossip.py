@@ -3,8 +3,6 @@
 No model moves the local model farther than the median received model would.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

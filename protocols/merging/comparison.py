@@ -3,8 +3,6 @@
 This reads only a few pages of each matrix.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ is omitted, because it is a loss and belongs to a task. As in the other rules, i
 statistics stay local.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

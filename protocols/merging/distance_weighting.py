@@ -10,8 +10,6 @@ that are close to each other keep their full weight: that happens when partition
 which the merge rule handles.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from statistics import quantiles

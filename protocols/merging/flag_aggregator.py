@@ -9,8 +9,6 @@ have the same length; here it is the length of the median direction.
 The subspace is never constructed: everything follows from the inner products of the directions.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

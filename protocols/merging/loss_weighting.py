@@ -13,8 +13,6 @@ No peer is excluded permanently. If all received models look bad, as they do to 
 has a class, they keep their full weight. A model with a reduced weight still has some effect.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

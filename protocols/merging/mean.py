@@ -3,8 +3,6 @@
 The local model is one of the averaged models. Other rules build on the helpers in this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 A model with a non-finite loss is never kept.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace

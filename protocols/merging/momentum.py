@@ -7,8 +7,6 @@ new one. The merged model itself, which is evaluated and given to peers and user
 This is the slow momentum of SlowMo (Wang et al. 2020, arXiv 1910.00643), without its buffer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -7,8 +7,6 @@
 The weights that peers claim are ignored. An invalid model is reported even if it is left out.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pnode.protocols.encoding.tensors import Model, Schema, State

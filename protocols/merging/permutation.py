@@ -8,8 +8,6 @@ group norm; `is_permutation_invariant` detects such cases if a module is availab
 Source: Ainsworth, Hayase and Srinivasa 2022 (*Git Re-Basin*), section 2 and its permutation specs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Distances between models are estimated from a sample of each layer, so that choo
 reads only a few pages of each.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 The weights that peers claim are ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ that data. So the check compares with the losses after earlier merges, or before
 with the loss of the untrained model. Nothing here modifies a model.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ from the authors' code. All variances are measured before mixing, and a guard re
 that they add to both variances, which damps wide layers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ and the local model's weight, follow `NearestNeighbors` instead of the paper. Th
 peers claim are ignored.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -4,8 +4,6 @@ A node becomes the aggregator if it is the first successor of the last round, if
 the current aggregator has failed, or if no peer announces any round after it starts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pnode.protocols.api.turn import Turn

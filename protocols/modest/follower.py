@@ -4,8 +4,6 @@ A node follows only rounds that their aggregator has signed. An announcement tha
 the node may leave its current round is deferred; only the highest-ranking one is kept.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import NamedTuple

@@ -5,8 +5,6 @@ models are offered under the same sequence number. `ModestMode` and `Aggregator`
 step happens.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

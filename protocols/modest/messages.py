@@ -5,8 +5,6 @@ links of that announcement: trainers report up to the aggregator, and its heartb
 them. Models are offered as in `models` mode, with `SignedOffer` and `ForwardedOffer`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Annotated

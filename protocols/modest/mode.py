@@ -27,8 +27,6 @@ Source: de Vos, Dhasade, Kermarrec, Lavoie, Pouwelse and Sharma, "MoDeST" (2023)
 are explained in docs/design/learning.md.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

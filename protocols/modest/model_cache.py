@@ -6,8 +6,6 @@ behind it. The cache accepts only models that are signed by a member. Its caller
 receives an offer and when a model is dropped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

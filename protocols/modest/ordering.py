@@ -3,8 +3,6 @@
 These functions depend only on signed announcements, so all nodes reach the same answers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from p2pnode.protocols.modest.messages import BRANCHES_MAX, Branch, Contribution, Round

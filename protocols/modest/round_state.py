@@ -4,8 +4,6 @@ This module holds routes, trainers and deadlines; the other modules of the packa
 Times are in seconds on the driver's clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Set

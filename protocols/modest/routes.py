@@ -6,8 +6,6 @@ If heartbeats stop, it tries another parent. `follower` and `aggregator` decide 
 and end.
 """
 
-from __future__ import annotations
-
 import math
 
 from p2pnode.protocols.api.links import Link

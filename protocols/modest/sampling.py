@@ -12,8 +12,6 @@ Sources: de Vos et al. 2023 (MoDeST sorts members by a hash of key and round); G
 (cryptographic sortition in Algorand).
 """
 
-from __future__ import annotations
-
 import math
 from hashlib import sha256
 

@@ -4,8 +4,6 @@ Timeouts are staggered by sample position, so that usually only one node acts. T
 on the driver's clock.
 """
 
-from __future__ import annotations
-
 import math
 
 from p2pnode.protocols.learning_mode import ModeContext

@@ -9,8 +9,6 @@ Disjoint classes have no common label, so they can't conflict. Data of another k
 images, are far from every class, so no class is much nearer than another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from typing import NamedTuple

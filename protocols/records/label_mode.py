@@ -9,8 +9,6 @@ another's updates, so all still hold one model. A wrong majority, or two liars, 
 honest member.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from dataclasses import dataclass

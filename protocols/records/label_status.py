@@ -1,7 +1,5 @@
 """What a member reports about the label check. `status` imports this, and must not load NumPy."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

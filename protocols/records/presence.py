@@ -11,8 +11,6 @@ to other members by a *tag*, the first bytes of their keys.
 Source: SWIM (Das, Gupta and Motivala 2002), §4.2.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from dataclasses import dataclass, field, replace

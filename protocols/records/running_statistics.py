@@ -22,8 +22,6 @@ Source: Zhong et al. 2023, "Making Batch Normalization Great in Federated Deep L
 2303.06530.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

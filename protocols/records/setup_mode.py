@@ -9,8 +9,6 @@ They keep training meanwhile. If the starter does not train, or the wait is in v
 states the run's setup instead. Of several such records, the first in the roster counts.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from dataclasses import dataclass, replace

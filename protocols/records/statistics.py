@@ -4,8 +4,6 @@
 guarantees finite values that are small enough for their total over all members to be finite too.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ effect once all parts have arrived; until then, the previous statistics stay. No
 disk.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Annotated, ClassVar
 

@@ -12,8 +12,6 @@ A subclass is one kind of record, such as presence or progress. It is a `Learnin
 because modes receive peers and messages.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress

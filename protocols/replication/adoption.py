@@ -15,8 +15,6 @@ A peer's checkpoint is an untrusted model. It takes this path:
 After a bad checkpoint, its source is not asked for a time that doubles in each case.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

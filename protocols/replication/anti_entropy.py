@@ -23,8 +23,6 @@ hashes show that two sums have diverged.
 Source: Demers et al. 1987 (anti-entropy).
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping

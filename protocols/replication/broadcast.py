@@ -16,8 +16,6 @@ Pushes never exceed a peer's rate limits; the peer requests the rest later.
 Source: Leitão, Pereira and Rodrigues 2007 (Plumtree).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

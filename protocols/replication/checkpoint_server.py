@@ -4,8 +4,6 @@ The checkpoint is also the node's own durable state. It is written on the driver
 compaction costs no disk writes. Writes for peers are rate-limited.
 """
 
-from __future__ import annotations
-
 from p2pnode.protocols.api.effects import TrimLedger
 from p2pnode.protocols.api.events import SumSaved
 from p2pnode.protocols.api.token_buckets import TokenBucket

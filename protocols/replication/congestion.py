@@ -8,8 +8,6 @@ queue it grows additively, so that several peers share an uplink fairly.
 Sources: Brakmo and Peterson 1995 (TCP Vegas); RFC 6817 (LEDBAT); Chiu and Jain 1989 (fairness).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

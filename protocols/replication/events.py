@@ -1,7 +1,5 @@
 """What a `Replicator` reports to its owner. Nothing else flows in that direction."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pnode.protocols.wire.entries import PrefixHash, SignedBatch

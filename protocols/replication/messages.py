@@ -10,8 +10,6 @@ many rows that nested msgpack arrays of that length would exceed the decoder's m
 Decoding raises only `RemoteError`, and checks each length against the data before it allocates.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import astuple, dataclass

@@ -4,8 +4,6 @@
 peer becomes inactive.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace

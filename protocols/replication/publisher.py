@@ -4,8 +4,6 @@ Entries need not be durable before they are published: each start begins a new l
 whatever a crash has lost of the old log.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

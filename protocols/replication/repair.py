@@ -12,8 +12,6 @@ it up to date. Pushes would take the link from the entries that it needs first.
 If a frame is lost, the request times out and is repeated, preferably to another peer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from statistics import median_low

@@ -4,8 +4,6 @@ The owner passes in messages, this node's entries and the results of checkpoint 
 `advance`. It learns what has happened from `take_events`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from p2pnode.protocols.api.effects import AppendLedger

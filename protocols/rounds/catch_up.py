@@ -1,7 +1,5 @@
 """Find out when a starting node has what its first peers had, so that `join` may return."""
 
-from __future__ import annotations
-
 import math
 
 from p2pnode.protocols.replication.replicator import Replicator

@@ -14,8 +14,6 @@ Stated intervals are unverified, so they are followed only up to a bound. Beyond
 of most neighbors count, who could stop the exchange anyway.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence

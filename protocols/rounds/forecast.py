@@ -4,8 +4,6 @@ In a planned run every member receives every update, so on average each sends on
 for each of its partners. The members wait for that once they are a round ahead.
 """
 
-from __future__ import annotations
-
 from p2pnode.protocols.api.jobs import StepsTaken
 from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.rounds.status import Forecast

@@ -12,8 +12,6 @@ two.
 Source: Zelikman et al. 2023, "Just One Byte (per gradient)", arXiv 2306.10015.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import get_args
 

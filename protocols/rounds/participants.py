@@ -10,8 +10,6 @@ authors' shares. So an active author is a *participant* only if the total size (
 entries is large enough. The sum itself does not depend on any of this.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

@@ -13,8 +13,6 @@ A training loop steps by itself, and gets the terms whenever they change. A task
 request for a few steps, at `Rounds.next_at`.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

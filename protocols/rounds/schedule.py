@@ -8,8 +8,6 @@ run, members keep pace anyway, and need no credit.
 Source: Jacobson 1988 (self-clocking in TCP).
 """
 
-from __future__ import annotations
-
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.rounds.participants import Participants
 from p2pnode.protocols.wire.identity import PeerId

@@ -1,7 +1,5 @@
 """A read-only view of a node's ledger, which is also `NodeStatus.ledger`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -10,8 +10,6 @@ without a job. Its terms are on hold during a job on the whole sum, so at most o
 that job, and arrives before its result.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 

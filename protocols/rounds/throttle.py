@@ -12,8 +12,6 @@ peer. Updates that it made alone would conflict with the peers' history, and cos
 Peers' claims are unverified, so none of these rules lets a peer stop a node indefinitely.
 """
 
-from __future__ import annotations
-
 import math
 
 from p2pnode.protocols.ledger.settings import LedgerSettings

@@ -22,8 +22,6 @@ Sources: Hsu et al. 2019 (FedAvgM), arXiv 1909.06335; Kim et al. 2024 (FedACG), 
 Douillard et al. 2023 (DiLoCo), arXiv 2311.08105.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

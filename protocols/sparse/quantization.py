@@ -4,8 +4,6 @@ Only blocks cross between the host and the device. Decoding uses no floating-poi
 every device gets the same integers (S6). See `code` for the layout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import pairwise

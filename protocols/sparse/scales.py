@@ -11,8 +11,6 @@ rule depends on nothing but the log, so all nodes accept the same entries. It do
 series of hostile updates.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from functools import lru_cache

@@ -11,8 +11,6 @@ So a slow link makes updates rarer, and never sparser. The constants were chosen
 docs/design/learning.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping

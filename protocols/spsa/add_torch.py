@@ -5,8 +5,6 @@ limbs are at most 255, and no sum reaches 2^24. So nothing is rounded, whatever 
 summation, even with bfloat16 multipliers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -8,8 +8,6 @@ which is the signal, and by an even part (f₊ + f₋) / 2 - f₀, which is the 
 signal stops growing. Neither depends on the unit or the offset of the loss.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

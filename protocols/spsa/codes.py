@@ -12,8 +12,6 @@ rejected.
 Source: Zelikman et al. 2023, arXiv 2306.10015, whose byte has 8 exponent bits besides the sign.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from abc import abstractmethod

@@ -17,8 +17,6 @@ An author applies the decay of the learning rate before it encodes a gradient, s
 reproduce it.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from dataclasses import dataclass, field

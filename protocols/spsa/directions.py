@@ -13,8 +13,6 @@ random numbers: as easy as 1, 2, 3", SC 2011. With hardware support, AES generat
 compared with 3 GB/s for ChaCha20 and 0.25 GB/s for numpy's Philox.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from hashlib import sha256
 

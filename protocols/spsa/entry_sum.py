@@ -3,8 +3,6 @@
 The sum holds a prefix of each log: it has no gaps, and no entry is added twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import torch

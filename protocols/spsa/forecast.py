@@ -9,8 +9,6 @@ Half of that forecast would leave an overshoot of nearly two, which converges on
 Sixteen members then fell to the level of chance, even at a quarter of the rate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pnode.protocols.encoding.tensors import blocks

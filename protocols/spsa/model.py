@@ -14,8 +14,6 @@ generated block by block, so there is never a second floating-point copy of the 
 Sources: Spall 1992 (SPSA), IEEE TAC 37(3); Malladi et al. 2023 (MeZO), arXiv 2305.17333.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Select the parameters that a sum of entries changes, in the same order on every node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import pairwise

@@ -7,8 +7,6 @@ Sums of sparse updates must not wrap, so `reserve` widens them to int64 when nec
 `add_one_by_one` is the reference, and `add_torch.add` is the fast method for many entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from itertools import islice

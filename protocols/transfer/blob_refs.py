@@ -1,7 +1,5 @@
 """Reference counts that decide when the driver may delete a blob."""
 
-from __future__ import annotations
-
 from p2pnode.protocols.api.effects import Discard
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.wire.merkle import Digest

@@ -7,8 +7,6 @@ reading it. At the limit `serve_models_max`, models without readers are dropped 
 Each peer has a quota that allows it to fetch the same model a few times, but not indefinitely.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 

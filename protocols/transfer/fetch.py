@@ -15,8 +15,6 @@ source still has pending (the *endgame*). No chunk is requested from more than t
 Based on BitTorrent's pipelined requests and endgame mode, and on Bitswap's want lists.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Estimate how fast a peer delivers chunks, and derive a timeout from that."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pnode.protocols.wire.limits import Limits

@@ -11,8 +11,6 @@ fetch needs the room.
 The bytes stay with the driver (`WriteChunk`, `Discard`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 

@@ -7,8 +7,6 @@ Nodes of different versions refuse each other. For that, all versions keep the t
 and the whole format of `Bye`.
 """
 
-from __future__ import annotations
-
 from p2pnode.protocols.errors import OtherVersion, RemoteError, Violation
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED, malformed
 from p2pnode.protocols.wire.limits import Limits

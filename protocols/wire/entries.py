@@ -9,8 +9,6 @@ Sources: Zelikman et al. 2023, "Just One Byte (per gradient)", arXiv 2306.10015;
 (MeZO), arXiv 2305.17333.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol

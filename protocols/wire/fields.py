@@ -8,8 +8,6 @@ Every field needs a `Cap`, because with msgpack's defaults a 64 KiB frame can al
 Arrays are used instead of maps, because a map could contain a key twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum

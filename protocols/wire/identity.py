@@ -9,8 +9,6 @@ so that a signature for one purpose is invalid for any other.
 Sources: the libp2p peer id specification; RFC 8032.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import NewType

@@ -4,8 +4,6 @@ Times are in seconds, and sizes in bytes. A rate limit is a pair of `*_per_s_max
 which configure a token bucket.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 

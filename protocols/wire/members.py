@@ -3,8 +3,6 @@
 `membership.roster` decides what effect they have.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -8,8 +8,6 @@ As in RFC 6962 §2.1, leaves and inner nodes have different prefixes, so that on
 other. An unpaired node moves up a level unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import sha256

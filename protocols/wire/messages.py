@@ -12,8 +12,6 @@ A learning mode declares its messages in its own package. Where msgpack costs to
 message overrides `pack` and `unpack`. Type numbers are never reused.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Quote text that a peer has chosen, so that it cannot pass for a part of this node's message."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ identifies the swarm and, for most records, the run. Neither of those is sent, s
 useless in another scope or for another purpose.
 """
 
-from __future__ import annotations
-
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.wire.fields import pack
 from p2pnode.protocols.wire.identity import Identity, PeerId, Verify, verify

@@ -15,8 +15,6 @@ merge rule, all attackers' models, and every honest model that reached any of th
 other members' samples, forge signatures, or break links between others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial

@@ -4,8 +4,6 @@ Each function takes the honest offer and the attacker's fake identities, and ret
 send instead. The attacker holds all of these keys, and signs each offer with its author's key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Each function takes inputs (samples, ...), labels (samples,) and the number of c
 new tensors of the same shapes. The attacker then trains normally.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -3,8 +3,6 @@
 Each function returns a new model, and leaves integer tensors and its inputs unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ After each round of local steps, a method's `mix` takes a `SynchronousRound`. It
 from which the nodes continue, and the bytes that all of them have sent. It may keep state.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

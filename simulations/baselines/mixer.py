@@ -1,7 +1,5 @@
 """Load a synchronous method, and apply it to the live models of all nodes."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from inspect import isclass

@@ -8,8 +8,6 @@ A method starts all nodes from one model, even if the swarm's nodes start from d
 keep their optimizers between rounds. Only methods spend privacy budgets.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

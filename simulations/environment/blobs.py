@@ -4,8 +4,6 @@ Equal digests mean equal bytes. Each node holds about a dozen models, so only th
 in memory, and older ones are spilled to a temporary file.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections import defaultdict, deque

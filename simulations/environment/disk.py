@@ -7,8 +7,6 @@ checkpoint is detected, and the previous one is used. On a full disk, writes wai
 The model follows TigerBeetle's storage simulator and Pillai et al. 2014.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass, field

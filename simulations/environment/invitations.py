@@ -3,8 +3,6 @@
 An attacker's fake identities count in such a swarm only if the attacker admits them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from p2pnode.protocols.membership.roster import Roster

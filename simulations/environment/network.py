@@ -10,8 +10,6 @@ A machine that loses power closes nothing: its peers must detect the failure the
 The reasons in `PeerDown` and `DialFailed` are part of the trace, so rewording them changes it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from enum import Enum

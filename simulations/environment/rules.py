@@ -1,7 +1,5 @@
 """Rules that drop, delay, duplicate or reorder packets in the simulated network."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from dataclasses import dataclass
 from enum import Enum

@@ -5,8 +5,6 @@ between daemons. They have the same size and are verified as often. A signature 
 is verified with Ed25519.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, Identity, PeerId, verify

@@ -4,8 +4,6 @@ Nodes are numbered from 0. A disconnected graph is drawn again, because its comp
 learn together. "overlay" is not a fixed graph: the membership protocol builds it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any

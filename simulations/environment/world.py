@@ -8,8 +8,6 @@ changes every trace.
 The design follows turmoil, TigerBeetle's VOPR and iroh-gossip's `sim.rs`.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 import re

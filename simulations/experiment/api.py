@@ -1,7 +1,5 @@
 """The function `p2pnode.simulate`."""
 
-from __future__ import annotations
-
 import os
 import warnings
 from collections.abc import Iterable, Iterator, Mapping

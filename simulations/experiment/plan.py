@@ -3,8 +3,6 @@
 An *arm* is one variant of a scenario. It is run once for each seed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product

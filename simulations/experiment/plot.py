@@ -1,7 +1,5 @@
 """Plot the learning curves of an experiment."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from pathlib import Path

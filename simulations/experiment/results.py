@@ -1,7 +1,5 @@
 """The results of all runs of an experiment."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Carry out the plan of an experiment, in this process, in several, or on a Ray cluster."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

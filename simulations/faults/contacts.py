@@ -1,7 +1,5 @@
 """Contact traces: nodes can reach each other only during their recorded contacts."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import defaultdict

@@ -5,8 +5,6 @@ enabling one kind doesn't change the others. Important nodes are not spared: vic
 drawn from all running nodes except the bootstrap nodes. All faults end `heal_s` before the run.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence

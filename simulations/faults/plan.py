@@ -1,7 +1,5 @@
 """The interface through which a user's function injects its own faults."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Draw the times of faults before a run, so that the number of identities is known in advance."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from enum import Enum

@@ -3,8 +3,6 @@
 Times are in virtual seconds, and 0 disables an optional feature.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

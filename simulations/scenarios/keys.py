@@ -1,7 +1,5 @@
 """Define and validate the types and ranges of scenario keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import Field, field
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """Load scenarios from TOML files, and apply overrides from the command line."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields, replace

@@ -3,8 +3,6 @@
 Keys are flat, so that `--set merge=Mean` needs no path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, fields, replace
 from itertools import pairwise

@@ -5,8 +5,6 @@ The functions in `simulations.attacks` craft what it sends instead. Attackers us
 one of them has received.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -5,8 +5,6 @@ executes every effect in virtual time, and passes only bytes to other nodes. It 
 public interface.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The hooks through which tests observe the nodes of a simulation. An observer changes nothing."""
 
-from __future__ import annotations
-
 from p2pnode.protocols.api.effects import Effect
 from p2pnode.protocols.api.events import Event
 from p2pnode.protocols.api.jobs import LedgerJob

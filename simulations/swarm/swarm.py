@@ -4,8 +4,6 @@ The swarm holds each node's key, neighbors and disk across restarts. The nemesis
 stop, and a running node is controlled only by its core.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Otherwise such a node follows the protocol, so that its peers accept it. It has 
 so it cannot forge the entries of others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from random import Random

@@ -4,8 +4,6 @@ A Dataset is read once into tensors, which is faster than reading it in every ep
 augments, pads or has unreadable samples is left as it is. No value of the data is modified.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast

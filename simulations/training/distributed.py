@@ -1,7 +1,5 @@
 """Divide the nodes of one simulation among several processes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 

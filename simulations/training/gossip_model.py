@@ -3,8 +3,6 @@
 Only the blobs differ from the daemon's training process: they are bytes in memory, not files.
 """
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ The learners are those of the daemon's training process. Nothing here knows abou
 caller decides when a job is due.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import math

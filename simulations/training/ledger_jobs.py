@@ -1,7 +1,5 @@
 """The ledger jobs of a simulated node's training process, and the ledger's disk writes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pnode.ipc.messages import RestoreSum

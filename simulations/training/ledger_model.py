@@ -4,8 +4,6 @@ A model holds none of the core's state: after a restart, the core reads the entr
 and has all of them applied again.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from dataclasses import replace

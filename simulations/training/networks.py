@@ -3,8 +3,6 @@
 Weights are drawn from torch's global generator, which the caller must have seeded.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from itertools import pairwise

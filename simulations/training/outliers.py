@@ -1,7 +1,5 @@
 """The wrong data and malicious updates that `outlier_kind` selects."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import torch

@@ -3,8 +3,6 @@
 The result is stored in the user's cache directory, under a digest of all its inputs.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """The evaluation of one model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

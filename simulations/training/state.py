@@ -1,7 +1,5 @@
 """Helpers for the tensors of models."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

@@ -1,7 +1,5 @@
 """Create the tasks of simulated nodes, adapted to a scenario."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 from collections.abc import Sequence

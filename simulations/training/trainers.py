@@ -5,8 +5,6 @@ as it starts, and the driver asks for its result when it is due. Every node ther
 same in any number of processes, except that random layers such as dropout draw other numbers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import fmean
 from typing import Any

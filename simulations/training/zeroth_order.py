@@ -1,7 +1,5 @@
 """A simulated node's model in `scalars` mode."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import threading

@@ -8,8 +8,6 @@ those daemons add their updates up in the network. A seed takes 5 to 40 CPU seco
 is 1 if a seed fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Scripts in virtual time pass the campaign's checks, and planted faults don't."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.campaign.members.plan import Data, Run, Workload

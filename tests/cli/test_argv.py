@@ -1,7 +1,5 @@
 """`--join` reads an invitation from arguments or stdin, as a shell or a phone has left it."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

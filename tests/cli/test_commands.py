@@ -1,7 +1,5 @@
 """The command line: exit statuses, stdout and stderr, and responses from real daemons."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """First use: typos, two nodes on one machine, existing files, and an early Ctrl-C."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pty

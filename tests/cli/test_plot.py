@@ -1,7 +1,5 @@
 """`p2pnode plot`: which curves are drawn, and how they are rendered."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """Real daemons keep dated models, and an operator returns them to one."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ Every decoder must reject the `malformed` frames. The `hostile` frames may or ma
 `mutations` are generated from a seed.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 from collections.abc import Iterator

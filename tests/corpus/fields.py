@@ -1,7 +1,5 @@
 """Generate and check field values from a message's declaration, independently of the decoder."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum

@@ -16,8 +16,6 @@ deploy/Containerfile .` builds the image without a daemon, and `buildah run --is
 it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

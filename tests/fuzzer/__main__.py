@@ -6,8 +6,6 @@ The exit status is 1 if a seed has failed. Once its cause is fixed, add the seed
 `changes` to `regressions.toml`.
 """
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import sys

@@ -5,8 +5,6 @@ run. The design follows Jepsen's nemesis and TigerBeetle's VOPR. Clogging is Fou
 "swizzle": a random half of the nodes is blocked one by one, and released in another random order.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Container
 from dataclasses import dataclass, fields, replace

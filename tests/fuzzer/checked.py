@@ -10,8 +10,6 @@ and adds the checks that concern a node's driver or the whole swarm:
 * L4: After healing, no node graylists an honest peer.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from statistics import fmean
 

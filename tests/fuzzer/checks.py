@@ -13,8 +13,6 @@ received, published and merged. They trust only a core's status, and change noth
 The core's tables are checked every `CHECK_S` virtual seconds, and everything else at every event.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -13,8 +13,6 @@ through its jobs.
 * L3: Honest nodes keep publishing; see `publishing_check`.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The shapes are those of Jepsen's nemesis (halves, one node, bridge) and of Alqur
 (partial, one-way).
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from p2pnode.simulations.environment.rules import (

@@ -6,8 +6,6 @@ All members that are up must reach an end (L3), and those that name each other t
 sum (S12). The exit status is 1 if a seed has failed, or a transition or a reason was never reached.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import random

@@ -7,8 +7,6 @@
   Once `min_members` have come, nobody waits for a member that it has never met.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -12,8 +12,6 @@ The clock restarts whenever a node is unable to publish, or a rule without a tim
 * It has just joined, and is receiving a checkpoint.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

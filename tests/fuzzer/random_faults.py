@@ -6,8 +6,6 @@ VOPR). Every drawn fault is recoverable. In particular, bootstrap nodes always r
 node that has lost its state knows no other address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

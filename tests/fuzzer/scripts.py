@@ -6,8 +6,6 @@ The scripts must end (L3) with one model (S12), and `mean` must not mix their ep
 judges the quality of longer runs. The exit status is 1 if a seed has failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

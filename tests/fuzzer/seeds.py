@@ -1,7 +1,5 @@
 """Run `swarm.toml` with the faults that each seed draws. An exception or a hang fails one seed."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """Measure how far the models of a swarm are from each other."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

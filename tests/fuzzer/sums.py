@@ -1,7 +1,5 @@
 """Recompute a node's sum from scratch, as a reference for the sum that its learner keeps."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import copy
 

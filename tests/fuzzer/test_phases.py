@@ -1,7 +1,5 @@
 """The fuzzer covers the table of transitions, and the design page shows it."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.protocols.api.phases import TRANSITIONS

@@ -1,7 +1,5 @@
 """Scripts survive the fuzzer's faults, and it notices members that end with different models."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.fuzzer.scripts import ScriptedRun

@@ -1,7 +1,5 @@
 """Seeds that draw their own faults, past regressions, and the fuzzer's command."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import tomllib

@@ -3,8 +3,6 @@
 The invariants are listed in ARCHITECTURE.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum

@@ -4,8 +4,6 @@
 version.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 If an existing line changes, the models of nodes with different versions drift apart.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pnode.protocols.spsa.directions import direction_bits, direction_key

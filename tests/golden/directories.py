@@ -5,8 +5,6 @@ A node must resume from those of its own version, so a change that breaks them n
 the older versions, which a node must refuse.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import tempfile

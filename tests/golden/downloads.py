@@ -1,7 +1,5 @@
 """The bytes that a newcomer and a member exchange over loopback for metadata and weights."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Awaitable, Iterator

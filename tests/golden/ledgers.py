@@ -1,7 +1,5 @@
 """What ledger messages carry as opaque bytes: entries, signatures, digests and checkpoints."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from hashlib import sha256

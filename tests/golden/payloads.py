@@ -1,7 +1,5 @@
 """The wire format outside frames: invitations, discovery, handshakes, digests and encodings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import sha256
 

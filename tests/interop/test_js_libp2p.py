@@ -9,8 +9,6 @@ To upgrade a package without writing a registry into the lock file, run this her
 `npm install --save-exact --omit-lockfile-registry-resolved NAME`
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

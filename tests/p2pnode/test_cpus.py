@@ -1,7 +1,5 @@
 """Training uses no more threads than its container or job has CPUs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

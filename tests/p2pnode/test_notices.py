@@ -1,7 +1,5 @@
 """Notices on the stderr of a user's script."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.errors import ConfigError, ErrorCode, with_hints

@@ -1,7 +1,5 @@
 """A file that can't be examined is never taken for a missing file."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A signal to all processes of a job loses no training."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -3,8 +3,6 @@
 After an intended change, run them with UPDATE_STORIES=1, and review the diff.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

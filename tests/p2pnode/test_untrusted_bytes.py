@@ -18,8 +18,6 @@ the node, whoever answers its dials, and the whole local network. They reach the
 The control socket has mode 0600, and frames on a link come from admitted peers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

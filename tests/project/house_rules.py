@@ -6,8 +6,6 @@ don't import the files that they check, so they can report on a broken module. T
 packages are contracts of import-linter, in pyproject.toml.
 """
 
-from __future__ import annotations
-
 import ast
 import gc
 import re

@@ -1,7 +1,5 @@
 """Runs the rules in `house_rules.py`, and checks for dead files, broken links and local paths."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

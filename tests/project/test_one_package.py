@@ -1,7 +1,5 @@
 """p2pnode is a single import package, so it can't clash with a user's `protocols` or `cli`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -11,8 +11,6 @@ A `python` block whose first line is `# NAME.py` is written to that file. A bloc
 language, directly below a marked block, is its expected output. No block may need the internet.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

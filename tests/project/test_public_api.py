@@ -1,7 +1,5 @@
 """The public interfaces are exported, documented, and unchanged since their snapshots."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

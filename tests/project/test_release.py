@@ -1,7 +1,5 @@
 """Tests of the build backend and of platform support. `.ci/release` tests the wheel itself."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import re

@@ -3,8 +3,6 @@
 These tests use real processes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -3,8 +3,6 @@
 Blocks that activate the virtual environment or install packages are skipped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import os

@@ -1,7 +1,5 @@
 """The wire format never changes without its version. For files, see `tests.golden.directories`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
 from hashlib import sha256

@@ -5,8 +5,6 @@ random bytes as models. It also checks what a driver relies on: deadlines are in
 stay within their limits, and only one job runs at a time.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

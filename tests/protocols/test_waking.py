@@ -1,7 +1,5 @@
 """A satisfied member serves unsatisfied peers, but each only within a limit."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

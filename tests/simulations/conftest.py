@@ -1,7 +1,5 @@
 """Applies the invariant checks to all runs in this directory."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.simulations.experiment import runner

@@ -1,7 +1,5 @@
 """Tasks that several tests of the simulator name as `tests.simulations.tasks:NAME`."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss

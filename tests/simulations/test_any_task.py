@@ -1,7 +1,5 @@
 """Any task runs in the simulator."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`p2pnode.simulate` runs a researcher's own code, and reports its faults before the run."""
 
-from __future__ import annotations
-
 import json
 import math
 import multiprocessing

@@ -1,7 +1,5 @@
 """Attacks change the bytes that honest nodes receive, and results cover only honest nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 

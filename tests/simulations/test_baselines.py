@@ -1,7 +1,5 @@
 """The baselines that a swarm is compared with."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

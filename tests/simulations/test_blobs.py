@@ -1,7 +1,5 @@
 """The blob cache stores each model once, and spills older models to disk."""
 
-from __future__ import annotations
-
 import gc
 
 import pytest

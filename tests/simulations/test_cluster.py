@@ -1,7 +1,5 @@
 """Simulations on a real, local Ray cluster equal those that run without Ray."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

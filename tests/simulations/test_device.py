@@ -1,7 +1,5 @@
 """Models are trained, merged and evaluated on the scenario's device."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

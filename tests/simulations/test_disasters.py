@@ -1,7 +1,5 @@
 """After half of a swarm is lost, the survivors reconnect."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -4,8 +4,6 @@ The ledger is small, so that a simulated minute has as many compactions as weeks
 run also checks that no node stops publishing, and that all nodes end with the same sum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

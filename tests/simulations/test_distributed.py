@@ -1,7 +1,5 @@
 """Training nodes in several processes gives the same simulation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

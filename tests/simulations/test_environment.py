@@ -1,7 +1,5 @@
 """Virtual time, randomness, packet rules, links and topologies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random

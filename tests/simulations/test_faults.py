@@ -1,7 +1,5 @@
 """The effect of each kind of fault on the network, a node and its disk."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A simulated node trains and merges with the product's learner, on blobs in memory."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

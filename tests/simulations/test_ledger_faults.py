@@ -1,7 +1,5 @@
 """The simulator's ledger modes: scenario keys, pretraining, Byzantine nodes and disks."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from pathlib import Path

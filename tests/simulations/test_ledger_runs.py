@@ -4,8 +4,6 @@
 default, a small scenario runs on one seed.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Each synchronous method follows its paper's equations, here on quadratic losses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import networkx as nx

@@ -1,7 +1,5 @@
 """MoDeST in simulated swarms: learning, idle nodes, crashes and attackers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The networks that a scenario can substitute for its task's model."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

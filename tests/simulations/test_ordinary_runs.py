@@ -1,7 +1,5 @@
 """Ordinary runs on which the default rule once lost to plain averaging, without a warning."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from functools import partial

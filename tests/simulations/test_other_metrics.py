@@ -1,7 +1,5 @@
 """`p2pnode simulate` with a task whose metric is not an accuracy."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

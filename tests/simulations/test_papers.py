@@ -1,7 +1,5 @@
 """The scenarios of the four source papers. `python -m benchmarks claims` checks their results."""
 
-from __future__ import annotations
-
 import pytest
 from typer.testing import CliRunner
 

@@ -3,8 +3,6 @@
 Every run also checks that no member waits forever, and that no ledger changes after the end.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Dashboard frames show a run's faults, and capturing them doesn't change the run."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

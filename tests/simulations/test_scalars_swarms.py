@@ -1,7 +1,5 @@
 """More members never make a model that learns from scalars worse than its start."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Loading scenarios, and the `simulate` command."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

@@ -1,7 +1,5 @@
 """Complete simulations with real cores."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Swarms that exchange whole models end with one good model, and find their size."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import replace
 from typing import Any

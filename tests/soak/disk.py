@@ -3,8 +3,6 @@
 The directory is read by its documented format, without the daemon's code, and is never changed.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

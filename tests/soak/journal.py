@@ -1,7 +1,5 @@
 """Records the offers that a daemon receives and the models that it merges, and checks them."""
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reads the resources of a process from /proc, and controls this thread's scheduling."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Daemons that run the real command, and the conditions that a healthy swarm of them meets."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 Each daemon has its own points, so no two models are equal.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

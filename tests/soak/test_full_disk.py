@@ -4,8 +4,6 @@ The tmpfs lives in a mount namespace that ends with its process, so the machine'
 untouched.
 """
 
-from __future__ import annotations
-
 import errno
 import subprocess
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Each daemon has a network namespace. Another namespace holds two bridges and the
 A trunk that is down drops packets silently, like a failed radio link. The idea is from Jepsen.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -4,8 +4,6 @@ Each daemon announces a proxy's address, so every connection passes through the 
 that was dialed. The tests of one mode share a swarm, and each leaves it training.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -3,8 +3,6 @@
 Each `Watch` holds one inotify(7) descriptor, so this works only on Linux.
 """
 
-from __future__ import annotations
-
 import ctypes
 import io
 import os

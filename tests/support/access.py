@@ -1,7 +1,5 @@
 """Pass roster records and bans between the `Access` objects of members, without a network."""
 
-from __future__ import annotations
-
 import itertools
 
 from p2pnode.network.access.policy import Access

@@ -5,8 +5,6 @@ control socket. The environment variable `SILENT` lists nodes that never report 
 The arguments are those of `python -m p2pnode run`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Helpers for tests of a node under attack: attacker processes, honest traffic, resource usage."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

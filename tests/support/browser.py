@@ -1,7 +1,5 @@
 """Drive headless Chromium over the DevTools protocol, and collect the errors of its console."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import itertools

@@ -1,7 +1,5 @@
 """Helpers for the tests of checkpoints: a directory to write them in, and matching models."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from hashlib import sha256

@@ -4,8 +4,6 @@ All three are restored afterward. Use this to test output and exit status, becau
 spends a second on imports. Tests of signals, terminals and daemons use `processes.py`.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import os

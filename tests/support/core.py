@@ -4,8 +4,6 @@ Events go in and effects come out. Frames are real, and a model is random bytes.
 several cores.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The size and limit of every core table that a remote peer can grow (invariant S4)."""
 
-from __future__ import annotations
-
 from p2pnode.protocols.aggregation.election import CLAIMS_MAX
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.gossip.mode import GossipMode

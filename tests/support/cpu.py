@@ -3,8 +3,6 @@
 The same work takes twice as long while a neighbor uses the core too.
 """
 
-from __future__ import annotations
-
 import time
 
 # Seconds for the work in `slowdown`, measured on an idle server core with Python 3.11. On a shared

@@ -1,7 +1,5 @@
 """Start and stop daemon processes, and read their status and logs."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

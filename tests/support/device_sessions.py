@@ -1,7 +1,5 @@
 """Training sessions on a chosen device, for use inside `GpuProcess.run`."""
 
-from __future__ import annotations
-
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -8,8 +8,6 @@ a GPU's rounding, speed, memory, streams or generators.
 It relies on private interfaces of torch, and cannot be undone, so it needs its own process.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -3,8 +3,6 @@
 `tests.support.gpu.daemon_settings` makes a daemon start it.
 """
 
-from __future__ import annotations
-
 from p2pnode.ipc.messages import Start
 from p2pnode.ipc.service import Answer, Connection, serve
 from p2pnode.tasks.runner.process import start_session

@@ -1,7 +1,5 @@
 """Assertions on error codes, so that tests don't depend on the wording of messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ They simulate the training process and the disk. They also check what a driver m
 at a time, no two entries for one step, and a sum that holds each entry once.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """Nodes for `Swarm` whose models are random bytes."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import Any

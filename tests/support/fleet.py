@@ -1,7 +1,5 @@
 """Devices with real cores, learners and streams of samples, in virtual time."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace

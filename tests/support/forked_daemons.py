@@ -5,8 +5,6 @@ them once, and trains in a thread. It has a real directory, libp2p, control sock
 no training process, and nothing audits the code that it executes.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

@@ -14,8 +14,6 @@ Starting a process takes seconds, so make `emulated_gpu` a fixture with the scop
 yields from `with gpu_process(is_emulated=True)`. `emulated_cuda` states what the emulation shows.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor

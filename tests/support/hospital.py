@@ -4,8 +4,6 @@ The test's thread is in the ward. The proxy and the public addresses are in anot
 only the proxy can resolve `PUBLIC_NAME`.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

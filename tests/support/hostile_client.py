@@ -8,8 +8,6 @@ of source addresses in 127.0.0.0/8, 4 per /24. It prints a JSON line when all ar
 when the other side has closed them all or stdin ends.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -1,7 +1,5 @@
 """Members that learn the same problem on either host, driven by a node's requests in one thread."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import ExitStack

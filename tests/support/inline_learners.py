@@ -1,7 +1,5 @@
 """The sparse learner of a daemon or of a custom loop, without a node and in one thread."""
 
-from __future__ import annotations
-
 import threading
 from functools import partial
 from pathlib import Path

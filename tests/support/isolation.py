@@ -5,8 +5,6 @@ don't show the machine's speed. After any test, the process-wide state that p2pn
 restored.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import os

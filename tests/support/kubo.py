@@ -4,8 +4,6 @@ Each daemon is a DHT server and a relay with Kubo's default limits, in its own n
 has an RSA key and is no relay, like the real bootstrap peers. It is the only one that nodes know.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

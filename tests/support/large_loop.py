@@ -3,8 +3,6 @@
 python -m tests.support.large_loop DATA_DIR SEED
 """
 
-from __future__ import annotations
-
 import json
 import math
 import sys

@@ -1,7 +1,5 @@
 """Drive a learner, or its model alone, without a node."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from pathlib import Path

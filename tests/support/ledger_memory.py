@@ -7,8 +7,6 @@ memory does not count. Each method runs in its own fork and prints a line.
 Linux only (/proc), since torch's memory is not Python's.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """In-process trainers for the ledger modes, and a ledger that feeds them."""
 
-from __future__ import annotations
-
 import threading
 from hashlib import sha256
 from pathlib import Path

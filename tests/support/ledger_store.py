@@ -1,7 +1,5 @@
 """Helpers for tests of the stored ledger: write local batches and read them back."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -5,8 +5,6 @@ entries per log, so that none is added twice. It also has a disk to restore from
 adopts checkpoints.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 They avoid Hypothesis's Unicode table, which takes each test process four seconds to build.
 """
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 ANY = st.one_of(st.integers(0, 0x7F), st.integers(0x80, 0xD7FF), st.integers(0xE000, 0x10FFFF)).map(

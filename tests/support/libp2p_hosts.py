@@ -1,7 +1,5 @@
 """Helpers that connect p2pnode and stock libp2p hosts on loopback and echo data."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Members that train apart and then meet."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Collection
 

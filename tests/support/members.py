@@ -1,7 +1,5 @@
 """Nodes for `Swarm` with real learners, on the simulator's jobs and disks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

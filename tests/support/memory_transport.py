@@ -4,8 +4,6 @@ Its wire bytes are exactly the frames' payload. It must never be more forgiving 
 contract suite (`tests/p2pnode/network/`) covers both. The idea comes from httpcore's mock network.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

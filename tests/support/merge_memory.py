@@ -7,8 +7,6 @@ Received models are generated tensor by tensor, as if read from disk. Linux only
 torch's memory is not Python's. Each rule has a fork of its own.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Inputs for merge rules, and assertions on their errors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Hypothesis strategies for messages, made from their declarations."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Any, get_args, get_origin
 

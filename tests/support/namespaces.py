@@ -1,7 +1,5 @@
 """A private network namespace for a test, if the process has the privileges."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -14,8 +14,6 @@ Run as a program, this module is the router: `python -m tests.support.nat_lab IN
 CONE|SYMMETRIC OUTER_IP INNER_DEVICE OUTER_DEVICE`.
 """
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import os

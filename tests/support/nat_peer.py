@@ -6,8 +6,6 @@ It reads commands from stdin and prints events as JSON lines.
 PEER COUNT` (chunks), `status`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Run transports and daemons in the lab of `nat_lab.py`, and read their output."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

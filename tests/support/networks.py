@@ -1,7 +1,5 @@
 """Small neural networks for merge tests, and their outputs."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import torch

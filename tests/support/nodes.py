@@ -4,8 +4,6 @@ Training runs in this process too, unless a test requests a separate process, wh
 torch first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Run nodes with a ledger in one process, and wait until they agree."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

@@ -5,8 +5,6 @@ and the test can inspect their views. Nothing is trained, so hours of virtual ti
 protocol decisions are left to the cores.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

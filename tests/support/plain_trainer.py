@@ -5,8 +5,6 @@ but starts in a tenth of the time. `TrainerSettings.task` may name a file that d
 the functions `begin()` and `step()`, which are called at the start and at each step.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Nodes for `Swarm` in a planned run, with training loops that only count their steps."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace

@@ -8,8 +8,6 @@ changes may survive. Each 512-byte sector of unsynced data survives or is lost i
 The model follows ALICE (Pillai et al., OSDI 2014) and TigerBeetle's storage faults.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

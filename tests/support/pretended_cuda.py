@@ -4,8 +4,6 @@ Operations that mix devices fail as they would on a GPU. This shows whether code
 the right device, but nothing about a GPU's arithmetic or speed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Private training in an Opacus loop or in a task, and the epsilon that Opacus reports for it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from dataclasses import astuple, replace

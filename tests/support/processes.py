@@ -4,8 +4,6 @@ Signals go only to processes that the test started, by id. This works only on Li
 daemon's tests, because descendants are read from /proc.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

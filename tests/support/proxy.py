@@ -4,8 +4,6 @@ It never inspects the bytes that it forwards. `plan` draws a schedule of faults 
 idea comes from Shopify's toxiproxy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -4,8 +4,6 @@ It answers requests and writes blobs like a training process, so the rest of the
 needs no torch and learns nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """A member that consists of two processes, as under `torchrun`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

@@ -6,8 +6,6 @@ the network, sleeps, sets a timer or measures a duration. Three things are seque
 two also keep the verdict independent of which test uses a library first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import socket

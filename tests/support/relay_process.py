@@ -1,7 +1,5 @@
 """`p2pnode relay` as a process."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

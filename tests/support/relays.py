@@ -1,7 +1,5 @@
 """Loopback nodes for relay tests, including nodes that are reachable only through relays."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 

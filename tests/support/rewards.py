@@ -1,7 +1,5 @@
 """Reward-based tasks, available to `p2pnode simulate` as `tests.support.rewards:NAME`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from torch import Tensor, nn

@@ -1,7 +1,5 @@
 """Find or create the files of a node's current run."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Hypothesis strategies for schemas and matching models, and helpers to serialize them."""
 
-from __future__ import annotations
-
 import torch
 from hypothesis import strategies as st
 from torch import Tensor

@@ -5,8 +5,6 @@ multiprocessing's fork server, which ends with the test process. Each script run
 `__main__`, with its own arguments and environment.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import runpy

@@ -1,7 +1,5 @@
 """A task with a `SampleBuffer`, and samples for it."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """A merge job for simulated models."""
 
-from __future__ import annotations
-
 from p2pnode.protocols.api.effects import Merge, MergeInput
 from p2pnode.protocols.wire.merkle import Digest, Tree
 

@@ -1,7 +1,5 @@
 """The fixtures for `tests.support.sites`, which a `conftest.py` imports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path

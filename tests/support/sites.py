@@ -4,8 +4,6 @@ Their nodes run in virtual time, inside the test's process; see `tests.virtual.i
 is marked with `real_nodes` or `smoke` gets processes, libp2p and the real clock instead.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

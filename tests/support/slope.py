@@ -1,7 +1,5 @@
 """A model with a constant gradient, for tests of the drift correction."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer

@@ -4,8 +4,6 @@ Without it, the garbage collector finds the socket later, and its `ResourceWarni
 unrelated test. Sockets that a module's fixture opens are exempt.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import socket

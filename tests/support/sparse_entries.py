@@ -1,7 +1,5 @@
 """Entries in the sparse code that are made up instead of learned."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A custom loop in `sparse` mode, whose trainer a test drives in place of a node."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Mapping, Sequence

@@ -6,8 +6,6 @@ on most systems; elsewhere, tests that need this wrapper are skipped.
 Source: SQLite's VFS interface (sqlite3.h), and the behavior of unixOpen and unixSync.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes as c
 import os

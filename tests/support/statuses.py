@@ -1,7 +1,5 @@
 """Node statuses with the alerts that follow from them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

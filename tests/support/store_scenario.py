@@ -4,8 +4,6 @@ The crash-point and bit-flip tests run this scenario. It covers checkpoints, the
 bans, keys, a clean stop and a restart. `ack` records what the store has confirmed as durable.
 """
 
-from __future__ import annotations
-
 import random
 import sqlite3
 import time

@@ -11,8 +11,6 @@
 Unlike a scenario of the simulator, a test can treat each node differently, and wait for an event.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

@@ -3,8 +3,6 @@
 It is for tests of everything except learning itself.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import random
 import time

@@ -5,8 +5,6 @@ run one at a time and to their end. Crashes, hangs and restarts are tested with 
 `tests/p2pnode/node/trainers/` and wherever a test passes `process=True`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import traceback

@@ -1,7 +1,5 @@
 """Run a member's script beside the test."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Helpers that feed a blob to a core, chunk by chunk."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from p2pnode.protocols.api import effects as fx

@@ -5,8 +5,6 @@ processes, so that SIGSTOP and SIGKILL are real too. They are forked from one pr
 run as a script), because importing libp2p takes two seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

@@ -1,7 +1,5 @@
 """A link whose capacity the test controls."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

@@ -6,8 +6,6 @@ Source: UPnP Device Architecture 1.1 §1.3 (search), §2.3 (description), §3.2 
 WANIPConnection:1 §2.4.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import struct

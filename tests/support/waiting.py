@@ -1,7 +1,5 @@
 """Wait for a condition with a generous timeout, so that a slow machine fails no test."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

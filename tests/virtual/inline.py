@@ -4,8 +4,6 @@
 anything else, such as a real thread or a process that talks to its nodes. Notices go to stderr.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import time

@@ -16,8 +16,6 @@ Example:
         lab = run_lab(scenario, tmp_path)
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import gc

@@ -1,7 +1,5 @@
 """The socket between a script and its node, and the links between nodes, in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections import deque

@@ -5,8 +5,6 @@ classes here, which stand in for those of the standard library. Time passes only
 They are real threads, because torch keeps `no_grad` and its other modes per thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextvars

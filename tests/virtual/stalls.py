@@ -1,7 +1,5 @@
 """Find the times at which all scripts wait, although no link is busy and nothing has failed."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ Usage: python -m tools.mixed_swarm ARM64_PYTHON
 weights from the swarm's seed, so it has to fetch those of the x86-64 node.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 import tempfile

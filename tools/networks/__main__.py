@@ -8,8 +8,6 @@ of the same kind. Progress goes to stderr as JSON lines, and a Markdown table to
 Linux, root, `nft`, `tinyproxy` and Kubo's `ipfs`. docs/design/networking.md has the results.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -7,8 +7,6 @@ exit status is 0 if all bugs were caught, 1 if one escaped, and 2 if one could n
 tested.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,8 +4,6 @@ A bug's text must occur exactly once, so that a bug whose code has changed is re
 skipped.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tomllib

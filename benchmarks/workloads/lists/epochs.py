@@ -1,7 +1,5 @@
 """Scripts that validate after each epoch and save the best, at sites with unequal data."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

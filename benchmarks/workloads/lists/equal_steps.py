@@ -5,8 +5,6 @@ workloads can be measured, but a release has only some. No constant of p2pnode w
 seeds.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -3,8 +3,6 @@
 No threshold of p2pnode was chosen on these models, data and seeds.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable, Iterator, Sequence

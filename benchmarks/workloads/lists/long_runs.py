@@ -1,7 +1,5 @@
 """Short and long plans, whose updates travel as long as ResNet-18's would at 20 Mbit/s."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Short runs on non-IID data, where a swarm is furthest from pooled training."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from torch.optim import SGD, AdamW

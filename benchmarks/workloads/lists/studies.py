@@ -1,7 +1,5 @@
 """Three sites whose scripts are killed and restarted, as by a scheduler or a reboot."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The guide's loop, which validates after each epoch, and saves the best."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from pathlib import Path

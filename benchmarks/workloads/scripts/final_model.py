@@ -1,7 +1,5 @@
 """A planned loop without validation, which saves the model that `close` leaves."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from safetensors.torch import load_file, save_file

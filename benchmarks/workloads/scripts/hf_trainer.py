@@ -1,7 +1,5 @@
 """A member's script for the `Trainer` of transformers, which saves the best epoch's model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from torch import Tensor, nn

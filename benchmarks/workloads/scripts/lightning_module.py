@@ -1,7 +1,5 @@
 """A member's Lightning script, which stops early and saves its best epoch."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

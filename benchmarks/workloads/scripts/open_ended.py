@@ -1,7 +1,5 @@
 """A device's loop, which states no plan. It saves the shared model once all devices are idle."""
 
-from __future__ import annotations
-
 import math
 import time
 

@@ -8,8 +8,6 @@ Neither the inputs nor their covariance are stored: a truncated decomposition is
 batch (Ross et al. 2008, "Incremental learning for robust visual tracking").
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress

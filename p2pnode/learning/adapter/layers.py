@@ -3,8 +3,6 @@
 A layer keeps its class, its name and its weights. It gets a child module and a forward hook.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping

@@ -7,8 +7,6 @@ Products are added one at a time, without a matrix multiplication, so that all m
 bits.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 A blob appears under its name only when it is complete, and is never held in memory as a whole.
 """
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

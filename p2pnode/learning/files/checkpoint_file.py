@@ -7,8 +7,6 @@ caller's strings and, as JSON under `state`, everything that is not a tensor.
 Writing is atomic and makes no second copy of the model. Reading cannot run code.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Mapping

@@ -8,8 +8,6 @@ A buffer may be derived from local data, and it can't be distinguished from a ra
 file of a differentially private node has only the names of its buffers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ They only explain a difference: the schema's digest decides whether a model fits
 magnitudes, which depend on the precision and the CPU, so equal setups write equal bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Read and write the weights that all members of a run start from."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Export a model as safetensors, and copy its tensors in and out."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Collection, Mapping

@@ -3,8 +3,6 @@
 This replaces pickle, so that loading a checkpoint cannot run code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ A large model goes into an anonymous file, which disappears with its last user. 
 never synced, so it usually stays in the page cache, which the kernel can reclaim.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import tempfile

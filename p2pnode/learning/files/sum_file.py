@@ -12,8 +12,6 @@ equal digests. The library's own writer orders metadata randomly and needs every
 peer's file is accepted only if this module would have written exactly the same bytes.
 """
 
-from __future__ import annotations
-
 import math
 import mmap
 import os

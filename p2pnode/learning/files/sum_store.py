@@ -5,8 +5,6 @@ its own name, and the node's database decides which one is current. A peer's che
 untrusted, so it is checked completely before a value is loaded.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path

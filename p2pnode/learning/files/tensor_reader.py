@@ -1,7 +1,5 @@
 """Read tensors from a file without mapping it: mapped pages count as the process's memory."""
 
-from __future__ import annotations
-
 import errno
 import os
 import weakref

@@ -5,8 +5,6 @@ the gradient tensor that existed at the step of the first. In a game, a backward
 that tensor. No value is read, so nothing waits for a GPU.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 

@@ -13,8 +13,6 @@ L-BFGS infers the curvature from the gradients before and after its own step. Th
 if the parameters have also moved otherwise, as by the peers' updates.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator

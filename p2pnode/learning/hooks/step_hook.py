@@ -1,7 +1,5 @@
 """Run code around each optimizer step of this process, except for compiled steps."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from abc import ABC, abstractmethod

@@ -5,8 +5,6 @@ before its result leaves the trainer, so callers `save` first. Epsilon comes fro
 accounting for the sampled Gaussian mechanism (Mironov et al. 2019, arXiv 1908.10530).
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import warnings

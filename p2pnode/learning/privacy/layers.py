@@ -3,8 +3,6 @@
 Its validator ignores layers without trained parameters, as in a frozen backbone.
 """
 
-from __future__ import annotations
-
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 

@@ -4,8 +4,6 @@ A loop does not pass its optimizer to `join`, so the optimizer and its accountan
 the garbage collector. A loop whose steps cannot be counted is refused.
 """
 
-from __future__ import annotations
-
 import gc
 import inspect
 import math

@@ -5,8 +5,6 @@ generators are seeded by the operating system and never saved. They are not cryp
 secure.
 """
 
-from __future__ import annotations
-
 import os
 
 import torch

@@ -15,8 +15,6 @@ counts against a checkpoint only for a probation.
 The updates that arrive while a node trains for its own needs are not checked.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence

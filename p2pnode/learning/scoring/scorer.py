@@ -4,8 +4,6 @@ The check of a peer's checkpoint and `guard` both measure a *regression*: the fr
 model's progress that the other lacks.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

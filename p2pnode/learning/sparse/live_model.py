@@ -11,8 +11,6 @@ weights and the sum. Outer momentum adds the shared model's recent moves.
 Source for the rounding: master weights (Micikevicius et al. 2018, Mixed Precision Training).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Such a job is a single node. Rank 0 talks to the swarm and broadcasts every change to the others.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 

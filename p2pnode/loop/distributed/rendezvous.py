@@ -9,8 +9,6 @@ A thread on each rank publishes that evidence, because the loop's thread may be 
 it also provides the shared weights, so that any rank can load them by itself.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import threading

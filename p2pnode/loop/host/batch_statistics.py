@@ -4,8 +4,6 @@ Only the calls of torch's normalization functions are changed. So the script may
 mode, and no layer waits for other ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """Add a learner's changes to a loop's parameters, which may be sharded or have master copies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

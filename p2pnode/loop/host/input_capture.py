@@ -3,8 +3,6 @@
 Outputs for these inputs are computed only to assess a peer's checkpoint; see `validation`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import torch

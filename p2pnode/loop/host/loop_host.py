@@ -1,7 +1,5 @@
 """The host that is a user's training loop."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

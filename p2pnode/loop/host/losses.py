@@ -1,7 +1,5 @@
 """The losses that a training loop has reported. They stay on its device until they are needed."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

@@ -6,8 +6,6 @@ these copies in arbitrary places, so they are recognized by their values. Optimi
 Adam's moments, or a parameter of another model, must not be mistaken for a copy.
 """
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections import defaultdict

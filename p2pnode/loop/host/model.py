@@ -4,8 +4,6 @@ The learner works on the `SharedParameters` inside `LoopModel.exchange`. In a di
 `RankSync` then repeats its changes on all ranks.
 """
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections.abc import Callable, Iterator

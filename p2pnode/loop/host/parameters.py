@@ -4,8 +4,6 @@ The loop may move, cast or shard its model at any time, so the parameters are lo
 use. Only the loop's thread may change them.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ The learner only requests its changes. They are broadcast after the exchange, an
 them at the same step.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from enum import IntEnum

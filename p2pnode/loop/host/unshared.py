@@ -5,8 +5,6 @@ the script changes itself, such as a target network. They are saved with each ch
 base that does not change is never copied.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping

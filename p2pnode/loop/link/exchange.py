@@ -5,8 +5,6 @@ learner only to hash, save or replace the sum, or if the loop is idle. It never 
 parameters, and a step does not wait for it unless the plan requires a fragment.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

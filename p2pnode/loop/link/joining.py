@@ -4,8 +4,6 @@ All members can run one script: the creator prints an invitation, and the others
 variable that the daemon reads too.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

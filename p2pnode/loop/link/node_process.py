@@ -1,7 +1,5 @@
 """Start, call and stop the node of a training loop, which is a child of the loop's process."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import queue

@@ -4,8 +4,6 @@ The node decides when the loop must wait, and what a call returns; see `protocol
 distributed job, all ranks call these methods at the same step.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

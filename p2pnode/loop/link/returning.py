@@ -1,7 +1,5 @@
 """Check that a script which returns to a planned run fits where the run is, and report on that."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from contextlib import suppress

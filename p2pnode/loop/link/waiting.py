@@ -5,8 +5,6 @@ distributed job only rank 0 knows what to wait for. It sends the other ranks a m
 so that none of their collective calls times out.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ The loop has ended before any of this starts, so peers' updates no longer reach 
 runs on rank 0, inside `Waiting.on_rank_zero`. Each wait ends at once if the node has stopped.
 """
 
-from __future__ import annotations
-
 import time
 
 from p2pnode.ipc.calls import ApplyArrived, FinishUpdates, SaveCheckpoint, SaveProgress

@@ -6,8 +6,6 @@ epoch ends with the last step of its last batch, if the earlier batches show whi
 `_Rhythm`.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import traceback

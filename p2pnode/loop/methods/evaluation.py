@@ -1,7 +1,5 @@
 """Reduce a training loop's predictions to the sums that members pool."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

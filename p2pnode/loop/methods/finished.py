@@ -4,8 +4,6 @@ Nothing in the run's directory changes, so a requeued job can't replace that mod
 these functions.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

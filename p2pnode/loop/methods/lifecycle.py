@@ -10,8 +10,6 @@ Only `close` finishes a planned run. An unfinished one starts over if all return
 All ranks make these calls. `Ending` does the work on rank 0.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import threading

@@ -1,7 +1,5 @@
 """Convert the argument of `Swarm.mean` to a list of floats, and the result back."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice

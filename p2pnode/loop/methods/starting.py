@@ -3,8 +3,6 @@
 All ranks call these functions. Rank 0 starts the node, and the others follow it; see `Waiting`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial

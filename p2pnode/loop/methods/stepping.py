@@ -1,7 +1,5 @@
 """What a member does at each step of its loop, and when it pools numbers with the others."""
 
-from __future__ import annotations
-
 import math
 import time
 import warnings

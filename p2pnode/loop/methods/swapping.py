@@ -1,7 +1,5 @@
 """Put the shared weights into a loop's model for a while, and then its local weights again."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The records that a training loop shares with its session."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 

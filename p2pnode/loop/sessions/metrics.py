@@ -1,7 +1,5 @@
 """Keep the metrics that a training loop reports, for its node."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

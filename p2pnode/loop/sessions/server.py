@@ -5,8 +5,6 @@ so the node never waits for a step. The loop takes its steps and publishes by it
 has sent `Start`, a `LoopSession` answers the requests.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from concurrent.futures import Future

@@ -4,8 +4,6 @@ These are buffers, such as a codebook that follows a moving average, and frozen 
 the running statistics of Keras. They drift apart between members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 import torch

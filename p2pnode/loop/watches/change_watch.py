@@ -4,8 +4,6 @@ The weights are compared between the end of one `Swarm.step` and the start of th
 updates don't count as a change. A watch ends at the first change, which is normally after one step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Any
 

@@ -5,8 +5,6 @@ optimizer has made it. A tensor's version counter shows every in-place operation
 `load_state_dict`. Writes through `.data` bypass it, so a sample of each tensor is compared too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import torch

@@ -4,8 +4,6 @@
 withholds its updates meanwhile, and a later step raises the refusal.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial

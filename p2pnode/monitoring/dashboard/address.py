@@ -1,7 +1,5 @@
 """The address at which the dashboard listens."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 

@@ -4,8 +4,6 @@ Each client keeps its own cursor, so a slow client delays nothing: it skips to t
 The buffer is thread-safe, because a simulation fills it from its own thread.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import deque

@@ -9,8 +9,6 @@ A node's own status takes precedence over what other nodes report about it. Unkn
 omitted, never guessed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from pathlib import Path

@@ -7,8 +7,6 @@ A node knows only the latest report of each remote member. The reports are colle
 a page that opens later can draw those members' curves.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Show a simulation on the dashboard, which lets the user move through all of its frames."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode

@@ -9,8 +9,6 @@ a host name that it points at this machine (DNS rebinding). Requests for data mu
 from the dashboard's own origin and name this machine.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Mapping
 from urllib.parse import urlsplit

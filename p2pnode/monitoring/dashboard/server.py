@@ -10,8 +10,6 @@ The stream consists of server-sent events (WHATWG HTML, section 9.2). The page r
 `fetch`, because `EventSource` cannot send a token.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

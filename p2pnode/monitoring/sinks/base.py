@@ -1,7 +1,5 @@
 """The interface of a metric sink, modeled on Lightning's loggers."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from p2pnode.status.measurements import Measurements, NodeInfo

@@ -3,8 +3,6 @@
 This avoids MLflow's global state, which the user's training loop may be using.
 """
 
-from __future__ import annotations
-
 import time
 
 from mlflow import MlflowClient

@@ -5,8 +5,6 @@ Prometheus' conventions, and docs/grafana.json depends on them. The global regis
 `prometheus_client` is not used: libp2p writes to it, and nodes in one process would share it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack

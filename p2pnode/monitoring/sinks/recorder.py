@@ -4,8 +4,6 @@ A sink that fails or hangs never slows the node down. Its failure appears in the
 raises an alert, and it still receives the next measurements.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import queue

@@ -1,7 +1,5 @@
 """Metric sinks by name. A sink is imported on first use, because it may need an extra package."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from p2pnode.errors import ConfigError, ErrorCode

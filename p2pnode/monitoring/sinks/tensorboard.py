@@ -3,8 +3,6 @@
 This uses TensorBoard's own writer, so the node's process needs neither TensorFlow nor torch.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Trackio keeps its run in global state, so nodes in one process share a run. Its 
 redirected to the log, because stdout is reserved for a command's result.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 

@@ -3,8 +3,6 @@
 Runs are grouped by swarm. This never prompts for an API key, because a daemon has no terminal.
 """
 
-from __future__ import annotations
-
 import os
 
 import wandb

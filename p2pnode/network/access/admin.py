@@ -3,8 +3,6 @@
 Only the swarm's creator can do that. Other members can pass their own invitation on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

@@ -8,8 +8,6 @@ The dialer's credentials and the listener's reply have the same layout:
 * The number of keys (1 byte), then the keys for the receiver.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pnode.network.access.keyring import (

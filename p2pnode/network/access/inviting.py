@@ -4,8 +4,6 @@ Only the swarm's creator signs invitations. Their addresses are not signed, so a
 pass an invitation on with its own addresses.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ The decision depends on the settings and on the data directory. A node enters an
 the user asked for it, and it never abandons a swarm that has other members.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Sequence

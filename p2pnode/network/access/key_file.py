@@ -1,7 +1,5 @@
 """Save and load a node's keyring as `swarm.key`, a file that only its owner may read."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -15,8 +15,6 @@ Keys never appear in a repr, a log line or an error message.
 See RFC 2104 (HMAC) and RFC 5869 (key derivation).
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

@@ -3,8 +3,6 @@
 The request is applied to the data directory. The other members learn of it after the next start.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator, Sequence

@@ -16,8 +16,6 @@ Transports call the check from their own threads, so it never blocks, raises, lo
 file. Each part of the state is replaced atomically.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ A source only reports addresses at which members of the swarm may be. It neither
 them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable

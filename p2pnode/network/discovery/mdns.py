@@ -14,8 +14,6 @@ queries. It would parse packets of 9 kB, which takes up to 34 ms, so `PacketFilt
 See libp2p's mDNS specification (discovery/mdns.md), RFC 6762 and RFC 6763.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

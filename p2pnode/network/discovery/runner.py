@@ -9,8 +9,6 @@ A `PollSource` is polled while the core needs peers, and occasionally otherwise 
 node. The addresses from a `PushSource` are kept, and offered again whenever the core needs peers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """A node's discovery sources. A node without any waits for other nodes to find it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

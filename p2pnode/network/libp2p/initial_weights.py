@@ -13,8 +13,6 @@ A size of 0 means that the member is in another run. Only a complete file is kep
 process validates its content like any model from a peer.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import logging

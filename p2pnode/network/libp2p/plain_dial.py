@@ -3,8 +3,6 @@
 Nothing listens, no link is requested, and every connection is closed afterwards.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """The transport of a standalone relay: circuit relay, AutoNAT and DHT, but no links."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pnode.network.admission import OpenAdmission

@@ -5,8 +5,6 @@ This module validates addresses, queues frames and emits events. It reaches trio
 (frames over streams) and `host/` (fixes to py-libp2p).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -3,8 +3,6 @@
 These are alerts, other logged warnings, adopted checkpoints and new contributors.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections import defaultdict

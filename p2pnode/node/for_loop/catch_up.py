@@ -4,8 +4,6 @@ Steps from old weights would repeat what the run has learned meanwhile, and the 
 overshoot. So only a member that starts or resumes a run may begin without a peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

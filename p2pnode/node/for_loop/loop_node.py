@@ -1,7 +1,5 @@
 """The node of a training loop, which answers the loop's calls."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

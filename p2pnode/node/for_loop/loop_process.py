@@ -3,8 +3,6 @@
 Its only argument is the descriptor of that socket. Its stderr is the node's log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

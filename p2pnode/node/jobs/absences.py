@@ -5,8 +5,6 @@ that the members' data differ, and this node has trained on for a while. The clo
 step count, so nobody becomes absent while this node is paused or has finished.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

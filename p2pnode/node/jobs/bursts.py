@@ -12,8 +12,6 @@ New samples change a test loss by chance, and one member's burst wakes all. So t
 swarm has, the larger a change must be. A fleet then has about as many false alarms as one device.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

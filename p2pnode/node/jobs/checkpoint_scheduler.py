@@ -1,7 +1,5 @@
 """Decide when to write a checkpoint, within limits on time and disk wear."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

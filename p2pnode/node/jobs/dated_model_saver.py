@@ -1,7 +1,5 @@
 """Save a dated copy of the shared model from time to time, and before it may lose something."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection

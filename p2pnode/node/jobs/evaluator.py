@@ -4,8 +4,6 @@ The results go to the status and the history. In `sparse` mode they also set the
 back to back while the test loss is falling. Afterwards that would only cost traffic.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -11,8 +11,6 @@ The queue never gives up. A failing trainer is reported in the status, and its j
 exponential backoff. Requests to save the model are still served in the meantime.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -4,8 +4,6 @@ A full disk never stops training: a failed write is recorded as a failure, and t
 again. All other errors propagate to `JobQueue`, which retries the job.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

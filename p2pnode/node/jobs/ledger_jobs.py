@@ -5,8 +5,6 @@ current. The core is notified if the disk refuses a checkpoint, or if a crash of
 process has set the sum back. All other errors propagate.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable

@@ -5,8 +5,6 @@ its loss rises clearly. A `Dataset` may have new samples at any time. `sample_in
 for a `SampleBuffer`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """The state of training that jobs, evaluations, checkpoints and the status share."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@ similar data lost nothing. So the rounds of a small model grow only while merges
 rounds of a large model are always long.
 """
 
-from __future__ import annotations
-
 import math
 
 from p2pnode.protocols.gossip.settings import GossipSettings

@@ -4,8 +4,6 @@ A node with a `SampleBuffer` trains only while that is useful; see `bursts`. An 
 receives, applies and relays its peers' updates, and the core wakes it while a peer trains.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

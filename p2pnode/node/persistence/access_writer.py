@@ -4,8 +4,6 @@ Changes are written in order, so a ban holds after a restart however often the d
 transport's thread never waits for the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine

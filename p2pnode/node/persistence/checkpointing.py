@@ -5,8 +5,6 @@ committed, together with the core's saved state, and only from then on does the 
 `CheckpointScheduler` decides when this happens.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

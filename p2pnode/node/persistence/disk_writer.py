@@ -4,8 +4,6 @@ No other thread touches the store while the node runs. A write is reported as do
 durable. A full disk is a state and not a fatal error: the write is retried until there is space.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sqlite3

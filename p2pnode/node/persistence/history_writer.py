@@ -5,8 +5,6 @@ are written in a thread, at most every `PAUSE_S` seconds, so a small model's man
 row. A failed write never stops training: its rows are lost, and the status reports the error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

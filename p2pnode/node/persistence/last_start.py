@@ -4,8 +4,6 @@ Flags apply to one start only. Without `--shard-count` a node trains on all the 
 `--data-cap` it may use up a metered connection.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Container

@@ -1,7 +1,5 @@
 """Log a node's training progress, about once a minute."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable

@@ -7,8 +7,6 @@ loses before then. On a full disk, the same write is retried until there is spac
 Only `complete` exceeds that rate, for the end of a script's epoch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

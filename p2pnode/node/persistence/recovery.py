@@ -1,7 +1,5 @@
 """Restore the core's state from the newest checkpoint at startup."""
 
-from __future__ import annotations
-
 from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, SavedState, decode_saved_state
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.storage.blobs import Blobs

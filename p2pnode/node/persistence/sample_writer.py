@@ -4,8 +4,6 @@ A sample is in the file when `add` returns, so it survives a crash of the progra
 power cut after the next `sync`. This module does not import torch.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

@@ -3,8 +3,6 @@
 This is invariant S3 in ARCHITECTURE.md.
 """
 
-from __future__ import annotations
-
 import secrets
 import sqlite3
 import time

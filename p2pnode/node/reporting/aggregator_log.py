@@ -1,7 +1,5 @@
 """Log who aggregates, so that a harmful sum can later be traced to its aggregator."""
 
-from __future__ import annotations
-
 import logging
 
 from p2pnode.status.node import NodeStatus

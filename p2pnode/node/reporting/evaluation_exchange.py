@@ -1,7 +1,5 @@
 """Publish a node's evaluations, and pool those of all members."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import replace

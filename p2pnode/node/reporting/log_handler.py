@@ -3,8 +3,6 @@
 A pipe that nobody reads, or a terminal after Ctrl-S, would otherwise stop the whole node.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import queue

@@ -4,8 +4,6 @@ Records are pooled only if their models are close to the one that this node has 
 member that left early doesn't affect the figures forever.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A node's figures after each evaluation, for `Node.reports`, metric sinks and the history."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

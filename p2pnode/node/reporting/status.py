@@ -4,8 +4,6 @@ This module only reads state. A component that has its own record is nested in `
 is. Alerts are derived from the result in `p2pnode.status.alert_rules`.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

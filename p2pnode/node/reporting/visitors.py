@@ -1,7 +1,5 @@
 """Describe the members outside of a node's run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pnode.notices import printable

@@ -7,8 +7,6 @@ there. Every started component is registered on the caller's exit stack, so a fa
 nothing behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """Import slow modules without blocking the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 from concurrent.futures import Future

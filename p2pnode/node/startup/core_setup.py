@@ -1,7 +1,5 @@
 """Create a node's protocol core from its config and its trainer's startup report."""
 
-from __future__ import annotations
-
 import random
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Report what a joining node is waiting for, and give up when it makes no progress."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable

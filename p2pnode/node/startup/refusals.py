@@ -1,7 +1,5 @@
 """The errors for the starts that `decide_start` refuses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode

@@ -4,8 +4,6 @@ This collects the facts for `decide_start`, and carries out its decision. If tha
 members' notices, the node goes online first, with a core that has no model yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -8,8 +8,6 @@ against the partners that it has stored. It takes only the swarm's creator's wor
 guests may not reach each other, and the creator could order a rollback anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """Start and validate a node's trainer."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

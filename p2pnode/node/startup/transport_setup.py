@@ -4,8 +4,6 @@ If the config allows any port, the node reuses the port of its last start, so th
 someone has written down stays valid. If that port is taken, the node picks another.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import socket

@@ -5,8 +5,6 @@ A suspended node starts no local steps and sends and receives nothing. Its daemo
 daylight saving time need no special handling.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -17,8 +17,6 @@ The count is saved every few seconds, and on a clean stop. Setting the clock bac
 does not start a new day.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -7,8 +7,6 @@ A peer times out on a slow chunk and blames the sender. So with an upload limit,
 get a slot at a time. The others receive `Gone`, and ask another member.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import deque

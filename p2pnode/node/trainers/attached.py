@@ -4,8 +4,6 @@
 it. There is no timeout, because a loop may be paused in a debugger.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

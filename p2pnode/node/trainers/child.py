@@ -5,8 +5,6 @@ zombie nor an orphan. If the child hangs or crashes in native code, faulthandler
 an anonymous file that both processes have open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@ In the modes with a ledger, the trainer holds *the sum*: the exact integer sum o
 that it has applied. The shared model is the initial weights plus that sum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Build the requests that load a ledger into a trainer."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from p2pnode.ipc.messages import RestoreSum

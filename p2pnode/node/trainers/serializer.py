@@ -1,7 +1,5 @@
 """Run the requests to a trainer one at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from typing import Any

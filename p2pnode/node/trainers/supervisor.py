@@ -10,8 +10,6 @@ checkpoint and the entries since; if those have been compacted, `SumLost` report
 supervisors: one child and a bounded number of restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Connect a task's `SampleBuffer` to the node's ring file, in the training process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

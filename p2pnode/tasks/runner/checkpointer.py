@@ -1,7 +1,5 @@
 """Save and restore everything that determines a training process's next steps."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -5,8 +5,6 @@ else has imported it, nothing can be compiled, so the plain methods are equivale
 decorator is not recognized stay as they are. Only the node's own training process is patched.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import wraps

@@ -4,8 +4,6 @@ A `Task` doesn't declare what its outputs mean. Several outputs with integer tar
 Anything else counts as a logit or a regression only if the task's loss confirms that.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -4,8 +4,6 @@ The results depend on local data without any noise. A learner therefore has no r
 evaluator, and the node filters the results before it acts on them (`ipc/disclosure.py`).
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection

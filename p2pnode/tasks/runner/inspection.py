@@ -1,7 +1,5 @@
 """Try a task without a node, and collect the findings that `p2pnode check` prints."""
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import dataclass

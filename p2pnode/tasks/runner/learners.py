@@ -1,7 +1,5 @@
 """Choose the learner for a task. No other code in the training process branches on the mode."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -3,8 +3,6 @@
 No input ends the training process: whatever the model raises becomes a `ConfigError`.
 """
 
-from __future__ import annotations
-
 import torch
 from safetensors.torch import load, save
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Entry point of the training process. Only `supervisor.py` starts it."""
 
-from __future__ import annotations
-
 from p2pnode.ipc.messages import Start
 from p2pnode.ipc.service import Answer, Connection, serve
 

@@ -6,8 +6,6 @@
 * The **evaluator** and the **checkpointer** work for the node's owner, and see all local data.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Notice a shared model that stays clearly worse than the run's initial weights."""
 
-from __future__ import annotations
-
 import math
 
 from p2pnode.learning.scoring.scorer import STANDARD_ERRORS

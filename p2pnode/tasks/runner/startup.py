@@ -1,7 +1,5 @@
 """The stages in which a training process loads its task and finds the model to start from."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Read a node's training batches in a resumable order."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Any

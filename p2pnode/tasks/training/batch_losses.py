@@ -1,7 +1,5 @@
 """Present a task to the learner of `scalars` mode."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any

@@ -7,8 +7,6 @@ refused unless a trial shows that Opacus finds its per-sample gradients.
 Source: Abadi et al. 2016, arXiv 1607.00133.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import threading

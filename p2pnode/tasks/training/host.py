@@ -1,7 +1,5 @@
 """The host that trains a `Task`, for the daemon and the simulator."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager

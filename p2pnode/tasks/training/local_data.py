@@ -1,7 +1,5 @@
 """A loaded task together with the node's data."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -12,8 +12,6 @@ fault does it repeat its batches with a check after each pass, as a CPU always d
 is out of range makes a CUDA device unusable, so it ends the training process.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 import threading

@@ -3,8 +3,6 @@
 Trained tensors that peers do not receive are in no blob, so a copy of them is kept here.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import ExitStack

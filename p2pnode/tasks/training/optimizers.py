@@ -1,7 +1,5 @@
 """Inspect a task's optimizer: its settings and the shape of its state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any

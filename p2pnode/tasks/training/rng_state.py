@@ -1,7 +1,5 @@
 """Derive a node's random number generators, and keep the global ones in a checkpoint."""
 
-from __future__ import annotations
-
 import random
 from enum import IntEnum
 

@@ -5,8 +5,6 @@ new signal must first be added there, which makes the constant its default under
 `RawSignals` overrides the constants for a node without a privacy budget.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The loop returns after a few steps, so that the node's other requests are answered in between.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import replace

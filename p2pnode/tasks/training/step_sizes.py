@@ -5,8 +5,6 @@ carries it to the other members, and to later starts. A guest never calibrates: 
 own data, it could not exchange entries with anyone.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import time

@@ -1,7 +1,5 @@
 """The interface through which the hosts of a task take local optimizer steps."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from torch import nn

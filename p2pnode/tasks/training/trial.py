@@ -3,8 +3,6 @@
 The trial runs on the task's own model, and leaves no trace in it or in any random number generator.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """Score models on a few of a task's held-out samples."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable, Sequence

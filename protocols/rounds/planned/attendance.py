@@ -16,8 +16,6 @@ Any member's release of an offline member holds for all. Only the creator's hold
 is connected, because the others would otherwise go on without it on one member's word.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Container
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ The calls travel in the members' progress records. Each method therefore takes t
 and returns it with its new `call`, `question` and `result`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 

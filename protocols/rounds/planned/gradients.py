@@ -17,8 +17,6 @@ out. Members need not agree on a step's gradients, because the ledger averages t
 Gradients are never stored or passed on.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace

@@ -14,8 +14,6 @@ A member that has restarted may repeat calls. So it first looks for the result a
 results, and then asks another member. Only if there is none, and it has caught up, does it call.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections import Counter

@@ -10,8 +10,6 @@ A run has one kind, and the record of a member that needs the other kind never c
 only evaluates takes the kind from the first that trains, unless that could be any stranger.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from functools import partial

@@ -19,8 +19,6 @@ Only `sparse` mode keeps pace. In the other modes, only the quorum holds up a st
 ledger, a member adopts a frozen model only if its own is not ready for the end yet.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Sequence
 from statistics import median_low, mode

@@ -5,8 +5,6 @@ is the fraction of that plan that it has taken. In an open-ended run there are n
 member without a record is training.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Annotated

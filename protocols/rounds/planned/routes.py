@@ -8,8 +8,6 @@ same routes from the same records, so that slow authors don't overload the same 
 The statements are unverified. A member that accepts copies and drops them costs the run only time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from p2pnode.protocols.records.store import tag_of

@@ -1,7 +1,5 @@
 """What a member remembers of its run across a restart, as a part of `SavedState`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """A read-only view of how far the members are."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pnode.protocols.api.events import Activity

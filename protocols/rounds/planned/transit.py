@@ -8,8 +8,6 @@ round, or can't publish, has nothing in transit.
 If none of a member's entries arrive for the patience, they are no longer waited for.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Draw a swarm and its faults from a seed. Times are in seconds since the start of the run."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, replace

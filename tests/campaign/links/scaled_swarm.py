@@ -4,8 +4,6 @@ The bandwidth, the ledger's memory and the chunks of a checkpoint shrink with th
 and control messages keep their sizes, so they take a larger part of a slow link than in reality.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

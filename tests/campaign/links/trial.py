@@ -5,8 +5,6 @@ and contribute, and a pause in which they must agree. Bytes and accuracy are com
 swarm without faults, after the same total training time.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from enum import StrEnum

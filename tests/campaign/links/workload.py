@@ -1,7 +1,5 @@
 """The campaign's task, and its runs without faults."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cache, partial
 

@@ -1,7 +1,5 @@
 """Draw a swarm of unlike members and its faults from a seed. Times are in seconds."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Real cores and learners in virtual time, with plans, speeds, stalls and idle devices."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

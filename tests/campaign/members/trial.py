@@ -4,8 +4,6 @@ The reference is the same run without faults. Both are scored without the data t
 good. An open-ended run goes on for as long as its faults have lasted.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cache

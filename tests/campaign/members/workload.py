@@ -1,7 +1,5 @@
 """Ten classes of clustered points, dealt unequally to members of unequal speed."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from functools import cache, partial

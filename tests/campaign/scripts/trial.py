@@ -4,8 +4,6 @@ The reference is the same run without faults. All members are in `min_members`, 
 the run a member's steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shutil

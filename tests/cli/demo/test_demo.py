@@ -3,8 +3,6 @@
 `.ci/run --full` runs the demo as a user does, and checks that nodes learn from each other.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pty

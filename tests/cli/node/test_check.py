@@ -1,7 +1,5 @@
 """`p2pnode check`: its report, tracebacks, and output from the task itself."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The `p2pnode dashboard` command, beside a real daemon and without a browser."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`p2pnode doctor` with real nodes."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

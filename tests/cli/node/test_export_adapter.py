@@ -1,7 +1,5 @@
 """`p2pnode export` writes the adapter of a PEFT model in PEFT's own format."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`p2pnode export` writes the model that a daemon serves, in whatever state the daemon is."""
 
-from __future__ import annotations
-
 import json
 import signal
 from contextlib import closing

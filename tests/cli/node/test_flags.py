@@ -1,7 +1,5 @@
 """Commands agree on their flags."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Flags apply to one start only. Omitting them in the next start causes a warning."""
 
-from __future__ import annotations
-
 import tomllib
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands of docs/how-to/members.md keep the model and the privacy budget."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

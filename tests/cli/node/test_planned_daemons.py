@@ -1,7 +1,5 @@
 """Daemons with `--steps` keep pace, and exit with one model, including its running statistics."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """What `run` and `export` print works if it is pasted."""
 
-from __future__ import annotations
-
 import math
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """`p2pnode relay`, as a real process with real libp2p clients."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import AsyncIterator

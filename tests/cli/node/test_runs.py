@@ -1,7 +1,5 @@
 """Commands find a training loop's node, and distinguish a node's runs."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """The text that `p2pnode status` and `p2pnode peers` print for a status."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

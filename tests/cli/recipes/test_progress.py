@@ -1,7 +1,5 @@
 """The progress display of `p2pnode train`."""
 
-from __future__ import annotations
-
 import io
 import re
 

@@ -1,7 +1,5 @@
 """The flags with which recipes choose a run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`p2pnode train` with real processes."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

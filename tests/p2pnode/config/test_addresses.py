@@ -1,7 +1,5 @@
 """Multiaddrs are accepted alone or in lists, but not inside other text."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

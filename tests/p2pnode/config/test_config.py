@@ -1,7 +1,5 @@
 """Configuration: precedence, one-line errors, and a generated file that cannot go stale."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

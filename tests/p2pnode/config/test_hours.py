@@ -1,7 +1,5 @@
 """Parsing of active hours, and the minutes that they cover."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.config.config import Config

@@ -1,7 +1,5 @@
 """Invitations round-trip, detect any damage, and never reveal their secret."""
 
-from __future__ import annotations
-
 import string
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Parsing and formatting of sizes."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.config.units import format_size, parse_rate, parse_size

@@ -1,7 +1,5 @@
 """Every entry point refuses a setting that would have no effect."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A linear classifier of 8 features for each framework. Importing either takes seconds."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any

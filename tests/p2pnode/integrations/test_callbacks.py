@@ -1,7 +1,5 @@
 """The callbacks end with the shared model. Other callbacks can change and copy the model."""
 
-from __future__ import annotations
-
 import copy
 import math
 import threading

@@ -1,7 +1,5 @@
 """Trainers with data of unequal size stop at one epoch, and keep the same best model."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """The callbacks take over their trainer's clipping, and clip the members' mean gradient."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

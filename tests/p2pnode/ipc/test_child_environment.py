@@ -1,7 +1,5 @@
 """A node runs the same copy of p2pnode as its script, whichever copy is installed."""
 
-from __future__ import annotations
-
 import os
 import site
 from pathlib import Path

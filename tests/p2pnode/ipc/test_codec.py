@@ -1,7 +1,5 @@
 """Encoding and decoding of the messages between a node and its trainer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

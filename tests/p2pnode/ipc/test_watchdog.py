@@ -1,7 +1,5 @@
 """Timeouts for a silent training process follow from measured silences."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

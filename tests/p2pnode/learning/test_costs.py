@@ -1,7 +1,5 @@
 """Estimates of what a model costs, and the refusal of one that cannot fit."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Members with different data reach the optimum of all data, which least squares gives exactly."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Devices train together, rest together, and keep a good model."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fleet import Fleet, Sensor

@@ -1,7 +1,5 @@
 """Three members keep a good model when they meet a laptop, or a member that forges checkpoints."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Sequence
 

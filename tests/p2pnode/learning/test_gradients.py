@@ -1,7 +1,5 @@
 """Gradients survive their factors and their eight bits."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Verdicts on peers' sums, what an adoption keeps, and probation."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 These tests run real cores and real learners in virtual time.
 """
 
-from __future__ import annotations
-
 from statistics import fmean
 
 import pytest

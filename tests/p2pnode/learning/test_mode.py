@@ -1,7 +1,5 @@
 """The mode that `auto` resolves to."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

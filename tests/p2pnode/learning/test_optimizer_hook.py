@@ -1,7 +1,5 @@
 """A correction cancels the drift that it states, with any known optimizer and in any loop."""
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Callable, Iterator

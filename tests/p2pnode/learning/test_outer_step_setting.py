@@ -1,7 +1,5 @@
 """The setting `outer_step` reaches the learner of a node and of a simulation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Frozen layers normalize with the pooled statistics, whatever the script does with its model."""
 
-from __future__ import annotations
-
 import copy
 import math
 import pickle

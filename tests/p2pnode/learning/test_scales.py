@@ -1,7 +1,5 @@
 """Members share what they learn, whatever the scale of their weights."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

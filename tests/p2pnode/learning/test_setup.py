@@ -1,7 +1,5 @@
 """The facts that are read from an optimizer and from a model's inputs."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 

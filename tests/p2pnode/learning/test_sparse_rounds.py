@@ -1,7 +1,5 @@
 """Members that run real rounds, in parts, end with a better model than one of them alone."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Members name how their models differ. Harmless differences and local data are never reported."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Members for the tests of training loops. See `tests.support.sites`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import ExitStack

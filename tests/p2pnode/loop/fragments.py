@@ -1,7 +1,5 @@
 """Loops whose model is large enough to be published in fragments."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from copy import deepcopy
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Helpers for tests of `join`: train as a script would, and start or question its node."""
 
-from __future__ import annotations
-
 import math
 import os
 from contextlib import suppress

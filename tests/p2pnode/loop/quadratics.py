@@ -1,7 +1,5 @@
 """Loops that minimize different quadratics, so that they drift apart."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """Open-ended scripts add up their updates in the network, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

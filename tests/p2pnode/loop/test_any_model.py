@@ -1,7 +1,5 @@
 """Two loops learn from each other by sparse updates, with BatchNorm and in half precision."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Members with BatchNorm and different data end with one model, including its buffers."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Buffers that change during training are named once."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

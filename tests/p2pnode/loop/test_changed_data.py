@@ -1,7 +1,5 @@
 """An open-ended loop whose data change drastically publishes again only if that is accepted."""
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import dataclass

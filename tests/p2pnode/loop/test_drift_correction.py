@@ -1,7 +1,5 @@
 """Loops with different data reach the pooled optimum, and are corrected only while joined."""
 
-from __future__ import annotations
-
 import gc
 import math
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """An author drops a round whose stride is suddenly far too long, and no other round."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import ExitStack

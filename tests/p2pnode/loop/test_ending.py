@@ -1,7 +1,5 @@
 """The end of a training loop: what it publishes, how long it waits, and which model it keeps."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """An epoch ends with the shared model, and a script that would ship local weights is told."""
 
-from __future__ import annotations
-
 import copy
 import math
 import pickle

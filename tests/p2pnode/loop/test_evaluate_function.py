@@ -1,7 +1,5 @@
 """`join(evaluate=...)`: the user's function runs inside `step`, and leaves no trace in the loop."""
 
-from __future__ import annotations
-
 import math
 import random
 import threading

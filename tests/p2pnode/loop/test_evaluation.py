@@ -1,7 +1,5 @@
 """Training loops evaluate the shared model across sites."""
 
-from __future__ import annotations
-
 import math
 import time
 from functools import partial

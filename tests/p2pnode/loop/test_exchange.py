@@ -1,7 +1,5 @@
 """A loop exchanges updates on its own thread, and its node never waits for a step."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable

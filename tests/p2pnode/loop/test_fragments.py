@@ -1,7 +1,5 @@
 """A large model is published in fragments, and a loop never copies all of it for that."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any

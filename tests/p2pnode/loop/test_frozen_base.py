@@ -1,7 +1,5 @@
 """A refusal names the frozen tensors that differ, and other quantized bytes only give a warning."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

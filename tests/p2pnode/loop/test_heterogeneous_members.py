@@ -3,8 +3,6 @@
 A member with labels for two of four digits is right about half the time alone.
 """
 
-from __future__ import annotations
-
 import csv
 import os
 import signal

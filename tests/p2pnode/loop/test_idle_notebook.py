@@ -1,7 +1,5 @@
 """A loop that has stopped calling `step` still gets what its node receives."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

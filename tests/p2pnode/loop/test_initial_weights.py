@@ -1,7 +1,5 @@
 """A newcomer adopts the creator's initial weights in any precision. Non-members get none."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

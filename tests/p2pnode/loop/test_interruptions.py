@@ -1,7 +1,5 @@
 """Training loops that are interrupted, run again or killed, and what they report on stderr."""
 
-from __future__ import annotations
-
 import logging
 import math
 import signal

@@ -1,7 +1,5 @@
 """`join` works on a GPU, even if the model gets there, or is cast, only afterwards."""
 
-from __future__ import annotations
-
 import math
 from copy import deepcopy
 from functools import partial

@@ -1,7 +1,5 @@
 """A member whose labels are in another order is named, and drops its rounds if it is outvoted."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import time

@@ -1,7 +1,5 @@
 """What a large model costs a training loop before its first step, in `shared` and in `close`."""
 
-from __future__ import annotations
-
 import json
 import math
 import subprocess

@@ -1,7 +1,5 @@
 """Weights that a script loads after its last step stay. Nothing else counts as loading."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A member's mistakes are caught at that member. All keep one model."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

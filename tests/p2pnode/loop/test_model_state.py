@@ -1,7 +1,5 @@
 """What `join` does with lazy layers, seeds, changing buffers and copies outside of the model."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

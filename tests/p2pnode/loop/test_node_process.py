@@ -1,7 +1,5 @@
 """The process of a loop's node, and the channel to it: settings, calls, and a killed end."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """A loop on a GPU keeps its sum there, and shares one model with a loop on a CPU."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path

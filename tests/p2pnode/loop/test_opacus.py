@@ -1,7 +1,5 @@
 """A loop that uses Opacus's `make_private`, together with a non-private loop."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -1,7 +1,5 @@
 """Planned runs: members advance together, decide together, and end together."""
 
-from __future__ import annotations
-
 import json
 import math
 import signal

@@ -1,7 +1,5 @@
 """Closing never loses a loop's training: not to the limits of updates, and not to SIGKILL."""
 
-from __future__ import annotations
-
 import math
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A restart or a requeue costs a planned run time, and never its model."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """Many runs in one swarm."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial

@@ -3,8 +3,6 @@
 The documented examples learn from each other, and a multi-process job acts as one node.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """People stop their scripts, change something, and start again. They follow the hints."""
 
-from __future__ import annotations
-
 import math
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Scripts with `share_gradients=True`, with their real nodes, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Planned scripts with slow links, data caps and restarts, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """`sparse` mode for a training loop: publishing, applying peers' entries, and resuming."""
 
-from __future__ import annotations
-
 import weakref
 from contextlib import ExitStack
 from pathlib import Path

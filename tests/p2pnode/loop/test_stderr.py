@@ -1,7 +1,5 @@
 """What a training script reports on stderr, from the invitation to the summary."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import math

@@ -1,7 +1,5 @@
 """`join` and `Swarm`: arguments, startup errors, and resuming."""
 
-from __future__ import annotations
-
 import asyncio
 import cProfile
 import math

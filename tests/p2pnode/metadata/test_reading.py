@@ -1,7 +1,5 @@
 """All members have the creator's metadata: a newcomer can read it, and is refused without it."""
 
-from __future__ import annotations
-
 import math
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The first members' statistics are added up before `join`, and never change in that run."""
 
-from __future__ import annotations
-
 import math
 from concurrent.futures import Future
 from pathlib import Path

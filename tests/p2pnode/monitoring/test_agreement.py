@@ -1,7 +1,5 @@
 """All monitors give one account of three real daemons, before and after one is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The contract between a transport and its admission check, for both transports."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import dataclass, field

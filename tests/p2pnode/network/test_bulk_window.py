@@ -1,7 +1,5 @@
 """A download's window fills a long, fast link, and adds no queue to a slow link."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator
 from dataclasses import replace

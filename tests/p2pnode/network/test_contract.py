@@ -4,8 +4,6 @@ In every test, the recorder (`tests/support/transports.py`) checks the order of 
 PeerDown.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

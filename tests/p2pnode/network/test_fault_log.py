@@ -1,7 +1,5 @@
 """The format of a fault's log line, and its rate limits."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Real daemons in separate home networks behind NAT routers (`tests/support/nat_lab.py`)."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """The proxy variables, and which destinations use the proxy."""
 
-from __future__ import annotations
-
 import traceback
 
 import pytest

@@ -1,7 +1,5 @@
 """Send queues of both transports: bounded per peer, and control frames overtake bulk frames."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

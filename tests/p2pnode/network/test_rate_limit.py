@@ -1,7 +1,5 @@
 """The arithmetic of rate limits and data caps, on a simulated clock."""
 
-from __future__ import annotations
-
 import heapq
 import random
 

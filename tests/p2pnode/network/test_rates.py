@@ -1,7 +1,5 @@
 """Rate limits and data caps of both transports. Neither may delay control frames."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

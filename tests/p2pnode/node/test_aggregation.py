@@ -1,7 +1,5 @@
 """Real daemons add up their updates in the network, with a lowered threshold."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 

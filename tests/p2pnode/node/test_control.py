@@ -1,7 +1,5 @@
 """The control socket: responses, error codes, and limits on clients."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import stat

@@ -1,7 +1,5 @@
 """Daemon processes over libp2p on loopback: starting, stopping and being killed."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

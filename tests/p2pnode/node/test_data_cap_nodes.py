@@ -4,8 +4,6 @@ Model transfers stop, the node stays connected, no peer is penalized, and transf
 day.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

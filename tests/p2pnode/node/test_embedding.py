@@ -1,7 +1,5 @@
 """A program that embeds a node adds samples, gets weights, and lets the node idle."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

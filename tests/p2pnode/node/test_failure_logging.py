@@ -1,7 +1,5 @@
 """Failures reach the log even if the periodic check of the alerts can't show them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Real daemons end a run with one model, and a finished run stays finished."""
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Faults in the environment or the embedding program must not hang a node or leak resources."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

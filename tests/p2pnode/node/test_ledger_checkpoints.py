@@ -1,7 +1,5 @@
 """Nodes save their sum, restart from it, and adopt each other's: real models, disks and kills."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

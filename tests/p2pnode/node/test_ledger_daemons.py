@@ -3,8 +3,6 @@
 Set `P2PNODE_KILLS=50` for the full kill test.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Nodes that exchange gradients over the in-memory transport, with real models and disks."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Callable

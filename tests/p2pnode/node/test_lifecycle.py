@@ -1,7 +1,5 @@
 """Calls in the wrong order raise documented errors, and leave a running node intact."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

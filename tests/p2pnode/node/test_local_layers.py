@@ -1,7 +1,5 @@
 """A task's local layers in sparse mode are trained, kept over a restart, and exported."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

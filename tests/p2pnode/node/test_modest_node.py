@@ -1,7 +1,5 @@
 """`modest` mode, in which few nodes train per round, with real models and in-memory links."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 

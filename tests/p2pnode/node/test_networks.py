@@ -4,8 +4,6 @@ These are small MTUs, IPv6 only, local names, duplicate addresses and system sle
 separate network namespace, so no traffic leaves this machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import Iterator

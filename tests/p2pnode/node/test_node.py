@@ -3,8 +3,6 @@
 Training processes are used only where they matter.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -3,8 +3,6 @@
 The GPU is real if this machine has one. Otherwise it is emulated, and has no float64.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The privacy budget: exhaustion in each mode, and persistence across kills."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Upgrades: a node resumes from a data directory of its own format, and refuses older ones."""
 
-from __future__ import annotations
-
 import json
 import logging
 import shutil

@@ -1,7 +1,5 @@
 """With default settings, a node trains without pauses, then idles, all within 512 MiB."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

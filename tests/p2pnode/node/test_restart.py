@@ -1,7 +1,5 @@
 """A node keeps its progress: checkpoint intervals, a hung training process and a full disk."""
 
-from __future__ import annotations
-
 import os
 import resource
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """In every mode, daemons rest once they have converged, and train again with a newcomer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """The verdict on whether joining has helped."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 import pytest

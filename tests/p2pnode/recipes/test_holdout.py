@@ -1,7 +1,5 @@
 """When a member's data changes, no example that was trained on becomes a validation example."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

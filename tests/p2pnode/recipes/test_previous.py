@@ -1,7 +1,5 @@
 """The copies of earlier models that `p2pnode train` keeps."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pnode.recipes.manifest import write_manifest

@@ -1,7 +1,5 @@
 """Tables for `p2pnode train` and `p2pnode predict`, from a file to the ONNX model."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """The encodings and dialects of CSV that `train` accepts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Alerts: the rules that derive them, and the five places that show them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

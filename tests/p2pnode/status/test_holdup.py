@@ -1,7 +1,5 @@
 """Each wait says who is missing, since when, and how to end it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Metrics from the members' sums equal scikit-learn's on the pooled predictions."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

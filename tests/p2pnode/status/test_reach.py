@@ -1,7 +1,5 @@
 """An invitation's reach is derived from its addresses and the local interfaces."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.config.invitation import Invitation

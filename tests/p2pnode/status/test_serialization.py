@@ -1,7 +1,5 @@
 """Conversion of records to and from JSON."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field

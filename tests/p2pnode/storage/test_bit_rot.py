@@ -8,8 +8,6 @@ file.
 By default, only a few bits are flipped per file. Set `P2PNODE_BIT_FLIPS=1000` for 1,000 per file.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -4,8 +4,6 @@ By default, a few hundred crash points are drawn with a fixed seed. Set `P2PNODE
 try every step with 100 seeds.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

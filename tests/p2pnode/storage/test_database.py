@@ -1,7 +1,5 @@
 """Database damage is detected, and loses only data that peers can resend."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from contextlib import closing

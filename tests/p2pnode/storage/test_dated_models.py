@@ -1,7 +1,5 @@
 """Which dated models stay."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Durable files are written atomically, with the syncs in the right order."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

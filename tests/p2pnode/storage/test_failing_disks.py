@@ -1,7 +1,5 @@
 """Regression tests for disk failures that had lasting effects, found in code review."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

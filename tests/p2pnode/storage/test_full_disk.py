@@ -4,8 +4,6 @@ By default, a few dozen steps are tried. Set `P2PNODE_DISK_SEEDS=20` to try ever
 failure durations.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """A node's history is bounded, survives a kill, and can be read while it is written."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The ledger on disk: round trips, trims, damage, and the limits on writes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing

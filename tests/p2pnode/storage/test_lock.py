@@ -1,7 +1,5 @@
 """Messages about a directory's holder are true on every machine that sees the directory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A node restores strict permissions on its files, and suggests only fixes that can work."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Recovery of checkpoints after a restart, also with damaged files."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

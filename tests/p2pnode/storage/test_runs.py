@@ -1,7 +1,5 @@
 """The runs in a data directory: their names, their records, archiving, and power cuts."""
 
-from __future__ import annotations
-
 import random
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The store keeps essential data, even if the process is killed or a file is damaged."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """A `SubspaceAdapter` learns from forward passes, and exports the user's original model."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`BalancedCrossEntropy` shifts logits in training, and is plain cross-entropy in evaluation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

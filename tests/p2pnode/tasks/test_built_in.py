@@ -1,7 +1,5 @@
 """The data of the built-in tasks, and how it is downloaded."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import http.server

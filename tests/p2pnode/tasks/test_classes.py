@@ -1,7 +1,5 @@
 """Where the names of a task's classes come from."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

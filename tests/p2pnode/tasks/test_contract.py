@@ -3,8 +3,6 @@
 Runs for each name in `BUILT_IN`, and skips tasks whose data or packages are missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The task files in examples/: each is valid, shares the right tensors, and learns."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The loader and its scenarios, on local Parquet files with the columns of the real data sets."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

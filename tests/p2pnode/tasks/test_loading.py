@@ -1,7 +1,5 @@
 """Shards, task names, and the errors for invalid tasks."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import re

@@ -1,7 +1,5 @@
 """A task's metric is that of all test data, whatever the batch size, in bounded memory."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import nullcontext

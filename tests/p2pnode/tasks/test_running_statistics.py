@@ -1,7 +1,5 @@
 """Running statistics belong to the weights they were measured with."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

@@ -1,7 +1,5 @@
 """Only trained tensors are shared, and the schema covers the frozen ones."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A task whose model, data and loss don't fit together is rejected."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Real daemons run a merge rule and a mode from the user's own files."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A user's merge rule sees only copies of valid tensors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

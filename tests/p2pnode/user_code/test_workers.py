@@ -1,7 +1,5 @@
 """The user's code may start workers. The programs are real, since the start method is global."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

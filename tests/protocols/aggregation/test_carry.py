@@ -1,7 +1,5 @@
 """A carry reads and writes the trainer's code, and loses nothing that it has not sent yet."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

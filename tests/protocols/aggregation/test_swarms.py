@@ -1,7 +1,5 @@
 """Members with real learners aggregate, whoever fails or lies. The threshold is lowered."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable
 from dataclasses import replace

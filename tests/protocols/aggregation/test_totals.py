@@ -1,7 +1,5 @@
 """Totals stand for the members' headers, and are safe to compute with, whatever a peer sends."""
 
-from __future__ import annotations
-
 import math
 import struct
 from dataclasses import astuple, replace

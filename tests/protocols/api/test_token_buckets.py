@@ -1,7 +1,5 @@
 """Token buckets allow a burst and then a steady rate, separately for each key."""
 
-from __future__ import annotations
-
 from p2pnode.protocols.api.token_buckets import TokenBucket, TokenBuckets
 
 

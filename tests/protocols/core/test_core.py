@@ -1,7 +1,5 @@
 """The composed core: determinism, deadlines, the driver contract, and learning in a swarm."""
 
-from __future__ import annotations
-
 import random
 import re
 

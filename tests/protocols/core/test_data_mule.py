@@ -1,7 +1,5 @@
 """Progress reaches nodes that are never connected to its author."""
 
-from __future__ import annotations
-
 from p2pnode.protocols.wire.identity import log_id
 from tests.support.core import identity
 from tests.support.fake_ledgers import ledger_swarm

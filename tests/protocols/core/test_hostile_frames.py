@@ -1,7 +1,5 @@
 """A whole core tolerates malformed frames in every link state, and floods of valid messages."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """A core's saved state: encoding, damaged data, size limits, and its effect after a restart."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 

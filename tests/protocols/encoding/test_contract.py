@@ -1,7 +1,5 @@
 """The contract of every registered encoding, for any model and for untrusted bytes."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Target networks are distinguished from a frozen base."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Metadata is validated, compared by value, and named in a refusal."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

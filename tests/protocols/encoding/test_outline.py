@@ -1,7 +1,5 @@
 """Outlines show users where two models differ."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -3,8 +3,6 @@
 `test_contract.py` covers the properties of all encodings.
 """
 
-from __future__ import annotations
-
 import mmap
 from pathlib import Path
 

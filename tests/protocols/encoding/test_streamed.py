@@ -1,7 +1,5 @@
 """Streamed models give the values of whole ones, and never read more than a piece at once."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The schema of a module, and the rejection of tensors that cannot be exchanged."""
 
-from __future__ import annotations
-
 import copy
 import struct
 import warnings

@@ -1,7 +1,5 @@
 """Whose models are accepted, and how authors of harmful models are reported."""
 
-from __future__ import annotations
-
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.gossip.offers import PENALTY_BAD_OFFER

@@ -1,7 +1,5 @@
 """Penalties for bad offers and models."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

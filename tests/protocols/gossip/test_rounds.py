@@ -1,7 +1,5 @@
 """When a node trains, offers, fetches and merges, for a single core and for small swarms."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

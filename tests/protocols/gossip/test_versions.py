@@ -1,7 +1,5 @@
 """Equivocation is detected, and a node whose clock went back raises its sequence number."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Merge weights and the merged age follow model ages, and resist a single peer's false claim."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

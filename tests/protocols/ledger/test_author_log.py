@@ -1,7 +1,5 @@
 """A single log: the hash chain, compaction and truncation."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Every part of a swarm compacts on its own, and keeps publishing."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.protocols.api import effects as fx

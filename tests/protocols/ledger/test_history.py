@@ -1,7 +1,5 @@
 """Two nodes agree on whether their histories conflict, and on which of them yields."""
 
-from __future__ import annotations
-
 import math
 import os
 from dataclasses import dataclass, replace

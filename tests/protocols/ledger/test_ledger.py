@@ -1,7 +1,5 @@
 """A ledger validates untrusted batches, enforces its limits, adopts checkpoints and restarts."""
 
-from __future__ import annotations
-
 import math
 import os
 import struct

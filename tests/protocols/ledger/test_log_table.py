@@ -1,7 +1,5 @@
 """Compacting and forgetting bound a ledger's memory, and change neither its digest nor its sum."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

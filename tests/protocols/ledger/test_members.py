@@ -1,7 +1,5 @@
 """Only members can add entries. A ban stops new entries, and removes none."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.protocols.api import events as ev

@@ -1,7 +1,5 @@
 """The local log across backups, rollbacks and forks."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.protocols.ledger.signing import sign_batch

@@ -1,7 +1,5 @@
 """A restart and a rollback decode the ledger in pieces of a bounded size."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.protocols.api import effects as fx

@@ -1,7 +1,5 @@
 """Frequent restarts lose no entries, and fill no table because old logs are forgotten."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

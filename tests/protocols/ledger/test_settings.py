@@ -1,7 +1,5 @@
 """The ledger's limits follow the size of the model."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.protocols.ledger.settings import adapt_limits

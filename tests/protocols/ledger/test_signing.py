@@ -1,7 +1,5 @@
 """An update has one signature, and each of its batches can be verified on its own."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from unittest.mock import Mock, create_autospec

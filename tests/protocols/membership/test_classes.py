@@ -1,7 +1,5 @@
 """Nodes that number their classes differently refuse each other, and both report the reason."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.protocols.api import effects as fx

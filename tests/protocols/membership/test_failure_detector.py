@@ -3,8 +3,6 @@
 All times are virtual. `P2PNODE_GRAY_HOURS` sets the node-hours simulated in a swarm of twenty.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from dataclasses import dataclass

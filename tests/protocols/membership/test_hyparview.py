@@ -1,7 +1,5 @@
 """HyParView's views, dials, pings and refusals, for a single core and for small swarms."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from itertools import pairwise

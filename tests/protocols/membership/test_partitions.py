@@ -5,8 +5,6 @@ Nodes are not notified of a partition: links fall silent and dials time out. For
 seconds, such as "10,300,3600,86400").
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from random import Random

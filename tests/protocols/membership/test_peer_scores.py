@@ -1,7 +1,5 @@
 """Penalty points accumulate, decay slowly, outlive links, and take bounded memory."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

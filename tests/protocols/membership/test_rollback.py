@@ -1,7 +1,5 @@
 """Only the creator's unchanged order replaces a run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from p2pnode.protocols.membership.rollback import find_successors, sign_rollback

@@ -1,7 +1,5 @@
 """Membership follows from admission records and bans, in whatever order they arrive."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from dataclasses import replace

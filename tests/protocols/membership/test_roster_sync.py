@@ -1,7 +1,5 @@
 """Admissions and bans reach the members of a closed swarm, and no other peer."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

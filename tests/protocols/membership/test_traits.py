@@ -1,7 +1,5 @@
 """Members compare their models' traits once per link, and keep the link if they differ."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.protocols.api import effects as fx

@@ -1,7 +1,5 @@
 """Links between members of different runs carry the roster and notices, and nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The `Adaptive` merge rule."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

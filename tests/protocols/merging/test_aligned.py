@@ -3,8 +3,6 @@
 Models with an unrecognized architecture are not permuted.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from itertools import permutations

@@ -1,7 +1,5 @@
 """Invalid models are rejected with the name of the bad tensor, and change nothing."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import cache

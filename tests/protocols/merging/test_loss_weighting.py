@@ -1,7 +1,5 @@
 """Models with a high loss on local data get less weight, but never permanently."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Merging whole models: tensor roles, models on disk, peak memory, and custom rules."""
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Byzantine-robust rules match byzfl, an independent implementation, and bound one attacker."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from importlib import import_module

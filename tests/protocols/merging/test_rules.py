@@ -1,7 +1,5 @@
 """Merge rules match an independent float64 implementation, and keep their invariants."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from random import Random

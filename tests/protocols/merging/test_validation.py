@@ -1,7 +1,5 @@
 """The validation check, retries after a refused merge, and distance weighting."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Signed rounds with any fields, as an attacker could send them."""
 
-from __future__ import annotations
-
 from p2pnode.protocols.modest.messages import Branch, Round, SignedRound, sign_round
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
 from tests.support.core import SCOPE, SIZE, digest_of, identity

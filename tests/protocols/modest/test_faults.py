@@ -1,7 +1,5 @@
 """MoDeST keeps running rounds despite malicious members, broken routes and failed aggregators."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ The nodes are whole cores. `Swarm` simulates training, merging and storage, with
 as models.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Labels in another order conflict, and data that merely differ do not."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Presence records: how they spread, what they cost, and their figures."""
 
-from __future__ import annotations
-
 import math
 import struct
 from dataclasses import replace

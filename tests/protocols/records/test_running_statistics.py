@@ -1,7 +1,5 @@
 """Members pool their running statistics, freeze them together, and end with the same."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

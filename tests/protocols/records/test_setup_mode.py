@@ -1,7 +1,5 @@
 """Members compare their setup with the starter's before their first update."""
 
-from __future__ import annotations
-
 import math
 import struct
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Records of statistics: how they spread, what they cost, and how attackers are limited."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """What the record store guarantees for every kind of record."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any

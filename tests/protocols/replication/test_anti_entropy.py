@@ -1,7 +1,5 @@
 """Histories that conflict become one, and histories that can be merged are never replaced."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

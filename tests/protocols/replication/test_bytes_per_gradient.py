@@ -1,7 +1,5 @@
 """The wire cost of a gradient, and running `models` and `scalars` mode together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node writes checkpoints for its peers sparingly, and keeps them while they are fetched."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.protocols.api import effects as fx

@@ -1,7 +1,5 @@
 """The congestion window, on a simulated link with a fixed bandwidth and a queue."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.protocols.replication.congestion import (

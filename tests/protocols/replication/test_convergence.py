@@ -4,8 +4,6 @@ Examples are short byte programs that Hypothesis generates and shrinks. For the 
 `LEDGER_EXAMPLES=10000 pytest --timeout 0`.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Iterator

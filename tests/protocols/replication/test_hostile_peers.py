@@ -1,7 +1,5 @@
 """Well-formed but malicious ledger messages overflow no table and stop no node."""
 
-from __future__ import annotations
-
 import random
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The limits follow the model's size, so that large updates flow within bounded memory."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

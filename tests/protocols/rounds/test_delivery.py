@@ -1,7 +1,5 @@
 """Slow links and data caps make updates rarer, but no single member can stop them."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """After `Finish`, a node publishes its last updates at once, and knows when peers have them."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The parts of a round may carry fragments, which are published at once and count as one update."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A swarm converges to one ledger despite loss, partitions, crashes and forks."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from dataclasses import replace

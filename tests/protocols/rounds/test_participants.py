@@ -1,7 +1,5 @@
 """The number of participants follows departures, and ignores authors with negligible entries."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.protocols.api.effects import TakeSteps

@@ -3,8 +3,6 @@
 The last member has the poor link.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from statistics import fmean

@@ -1,7 +1,5 @@
 """A training loop publishes under its node's terms, and its fragments may cross any job."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

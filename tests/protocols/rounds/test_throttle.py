@@ -1,7 +1,5 @@
 """Pacing in `sparse` mode never stops a node from publishing for long."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.protocols.api import events as ev

@@ -1,7 +1,5 @@
 """The encoding of sparse updates is canonical and portable, and rejects anything else."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The shared model depends only on the entries, and the local model keeps unpublished progress."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

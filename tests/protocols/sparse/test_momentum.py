@@ -1,7 +1,5 @@
 """The outer momentum counts time in steps, so the length of a round doesn't change it."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.protocols.sparse.momentum import FADE_STEPS, WARMUP_STEPS, OuterMomentum

@@ -1,7 +1,5 @@
 """A GPU selects and decodes the same entries as a CPU, and only entries cross to and from it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

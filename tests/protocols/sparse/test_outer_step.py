@@ -1,7 +1,5 @@
 """Shares follow the members' data and speed, and drift is told from an optimizer's momentum."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Scaled entries are exact, and a log's scale grows only as fast as every ledger allows."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Sequence

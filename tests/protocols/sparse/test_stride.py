@@ -1,7 +1,5 @@
 """The stride rule compares rounds of different lengths."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.protocols.sparse.stride import FIRST_ROUNDS, StrideLimit

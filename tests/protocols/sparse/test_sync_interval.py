@@ -1,7 +1,5 @@
 """A planned run has 25 rounds on the slowest link, and an open-ended run never has to publish."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

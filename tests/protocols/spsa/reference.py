@@ -1,7 +1,5 @@
 """A plain implementation of directions, to compare the real one with."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

@@ -1,7 +1,5 @@
 """Gradient codes are accurate, have stable integer values, and accept only canonical payloads."""
 
-from __future__ import annotations
-
 import math
 from hashlib import sha256
 

@@ -1,7 +1,5 @@
 """Configs convert floats to integers once, and reject invalid values before training."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Directions: golden bits, random access, key derivation, and perturbed copies of a state."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """A model depends only on the set of entries, for any dtype, and probes leave no trace."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from hashlib import sha256

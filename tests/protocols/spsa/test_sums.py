@@ -1,7 +1,5 @@
 """Every method of adding directions matches the definition, in any order and on any CPU."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Sequence
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Limits on peers' requests, how long a model is served, and when a blob is discarded."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """When links break during transfers, every chunk eventually arrives, and none arrives twice."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """The timeout for a silent source adapts to the speed of its link. All times are virtual."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import replace
 

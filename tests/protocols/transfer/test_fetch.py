@@ -1,7 +1,5 @@
 """Requests for chunks overlap, so that a long link is never idle."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from p2pnode.protocols.transfer.fetch import Fetch

@@ -1,7 +1,5 @@
 """Interrupted transfers keep their chunks, resume from any source, and have bounded cost."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

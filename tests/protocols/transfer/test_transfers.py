@@ -1,7 +1,5 @@
 """Fetching a blob: which chunks are requested from which source, and which are rejected."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The codec: golden frames, malformed frames, the cost of decoding, and round trips."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """Keys, signatures and the text form of a peer id."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -3,8 +3,6 @@
 Chunks are 256 KiB on the wire; trees are also built over made-up leaves, which is cheaper.
 """
 
-from __future__ import annotations
-
 import random
 from hashlib import sha256
 

@@ -1,7 +1,5 @@
 """A message's declaration determines its encoding, its checks and its malformed test frames."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Annotated

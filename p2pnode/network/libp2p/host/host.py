@@ -40,8 +40,6 @@ in `tests/p2pnode/network/libp2p/test_host.py`. Other modules refer to these num
     `answer_pings` limits the rate and keeps no state.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

@@ -18,8 +18,6 @@ grouped by itself and its /24, an IPv6 address by its /64 (one household) and it
 The eviction rule follows TCP SYN caches (Lemon 2002) and Bitcoin Core's `AttemptToEvictConnection`.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 from collections import Counter

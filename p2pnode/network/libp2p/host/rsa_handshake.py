@@ -8,8 +8,6 @@ bundled copy of py-libp2p (deploy/bundle/bundling.py).
 See the libp2p specifications noise and peer-ids.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm

@@ -15,8 +15,6 @@ is disconnected.
 Use these classes only in the trio thread. Counters may be read from any thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

@@ -4,8 +4,6 @@ No connection delays the next one, and no error from accept(2) stops a listener.
 are closed with RST, so that the kernel keeps no state for them.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import logging

@@ -8,8 +8,6 @@ The design follows anyio's blocking portal, except that cancellation waits for t
 unwind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import logging

@@ -4,8 +4,6 @@ python-socks speaks SOCKS5. HTTP CONNECT uses h11 instead, because python-socks 
 arrive together with the proxy's response, and a libp2p listener sends its first line at once.
 """
 
-from __future__ import annotations
-
 import base64
 import errno
 import logging

@@ -11,8 +11,6 @@ from one `recv` are handled at once. Frames that open, close or reset a stream s
 py-libp2p's path.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import struct

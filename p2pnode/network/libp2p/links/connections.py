@@ -1,7 +1,5 @@
 """Close connections that nothing uses, because each takes a slot that another peer may need."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Turn py-libp2p's chains of exceptions into short reasons for a failed dial, and keep them."""
 
-from __future__ import annotations
-
 import re
 import socket
 import time

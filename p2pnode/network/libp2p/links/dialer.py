@@ -12,8 +12,6 @@ address. So no peer can make this node flood a third party. Loopback and relayed
 backoff; a relay limits its clients itself.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 

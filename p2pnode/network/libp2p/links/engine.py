@@ -19,8 +19,6 @@ running with copies of one data directory. The dialer is refused with `IN_USE`, 
 would otherwise replace each other's links forever.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

@@ -1,7 +1,5 @@
 """Read length-prefixed frames from a stream. A length is checked before its frame is buffered."""
 
-from __future__ import annotations
-
 import trio
 
 from p2pnode._bundled.libp2p.network.stream.exceptions import StreamEOF

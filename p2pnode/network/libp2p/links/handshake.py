@@ -7,8 +7,6 @@ A hello is encoded as the instance (16 bytes), the dial number (8), the upload a
 each), the length of the credentials (2), and the credentials.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from enum import StrEnum

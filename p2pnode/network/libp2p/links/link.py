@@ -8,8 +8,6 @@ side appends to a deque while the other empties it, and each side checks for wor
 sets the flag that makes the other side wake it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The engine's records of dials in progress, new connections and outgoing events."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import trio

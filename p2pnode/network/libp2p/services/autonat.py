@@ -7,8 +7,6 @@ See the libp2p specifications autonat-v1 and circuit-v2. Like go-libp2p's autore
 relay only while no peer can dial this node.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import weakref

@@ -9,8 +9,6 @@ can be p2pnode relays (`dht_server.py`) or any libp2p DHT server. No state is ke
 See the libp2p specification kad-dht, and Maymounkov and Mazières (2002).
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence

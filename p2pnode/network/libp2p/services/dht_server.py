@@ -8,8 +8,6 @@ reads 4 MiB messages without a deadline, keeps records for any number of keys, s
 that it sees, and dials addresses supplied by non-members.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Sequence

@@ -19,8 +19,6 @@ See the libp2p specification "Direct Connection Upgrade through Relay", and RFC 
 simultaneous open.
 """
 
-from __future__ import annotations
-
 import logging
 import weakref
 from collections.abc import Callable

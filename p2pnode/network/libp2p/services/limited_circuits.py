@@ -11,8 +11,6 @@ The messages and their timing are those of DCUtR (see `hole_punching.py`), with 
 * The dialer uses a new port for each attempt, so two peers can dial each other at the same time.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

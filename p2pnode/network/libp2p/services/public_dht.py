@@ -10,8 +10,6 @@ with a global IPv4 address are dialed, so that no server can direct this node in
 See the libp2p specifications kad-dht and dnsaddr, and Maymounkov and Mazières (2002).
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import AsyncIterator, Iterable, Sequence

@@ -9,8 +9,6 @@ means "look this peer up". So they stay valid when the relays change, and a node
 in never contacts a public server.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

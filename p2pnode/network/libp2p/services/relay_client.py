@@ -12,8 +12,6 @@ See the libp2p specification circuit-v2, and Ford et al., "Peer-to-peer communic
 address translators" (2005), §4.1.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import logging

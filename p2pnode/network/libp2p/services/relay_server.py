@@ -9,8 +9,6 @@ circuit per client, keep departed peers' reservations for an hour, report every 
 reachable, and dial unverified addresses.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -12,8 +12,6 @@ py-libp2p's `UpnpManager` is not used. Its mappings never expire, so a killed no
 behind. It also assumes that it got the requested port, and logs tracebacks if there is no router.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import os

@@ -1,7 +1,5 @@
 """Checkpoints: training resumes bit for bit, and a damaged file loads nothing."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """A daemon starts with the swarm's buffers, and a private one sends none of its own."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

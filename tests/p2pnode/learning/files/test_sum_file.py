@@ -1,7 +1,5 @@
 """The file format of a ledger checkpoint, which peers exchange, is validated in full."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Calls that only some ranks make, or that are made in the wrong place, work or fail clearly."""
 
-from __future__ import annotations
-
 import math
 import time
 from contextlib import ExitStack

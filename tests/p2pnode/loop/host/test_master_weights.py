@@ -3,8 +3,6 @@
 Nothing else in the optimizer changes.
 """
 
-from __future__ import annotations
-
 import copy
 import gc
 import threading

@@ -1,7 +1,5 @@
 """Buffers, target networks and local layers of a training loop, from `join` to a restart."""
 
-from __future__ import annotations
-
 import copy
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A training loop adopts its peers' ledger checkpoints, and survives forged ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path

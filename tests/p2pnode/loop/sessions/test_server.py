@@ -1,7 +1,5 @@
 """`LoopServer` and `LoopModel`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The dashboard in a real browser, at narrow and wide sizes and in both color schemes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The dashboard's bounded buffer of frames and history rows."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Frames built from local nodes' statuses and histories, and actions forwarded to nodes."""
 
-from __future__ import annotations
-
 import json
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Dashboard addresses, tokens and cross-origin requests."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.config.multiaddr import is_loopback

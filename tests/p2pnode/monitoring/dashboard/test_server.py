@@ -1,7 +1,5 @@
 """The dashboard server's headers, limits and errors, tested with real clients."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

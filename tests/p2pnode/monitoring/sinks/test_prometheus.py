@@ -1,7 +1,5 @@
 """The /metrics server, tested over real sockets with malicious clients."""
 
-from __future__ import annotations
-
 import http.client
 import logging
 import re

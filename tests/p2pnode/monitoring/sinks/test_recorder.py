@@ -1,7 +1,5 @@
 """Metrics reach files and monitors. A failing, hung or invalid sink cannot harm a node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

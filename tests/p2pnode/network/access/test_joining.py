@@ -1,7 +1,5 @@
 """Creating, joining and resuming a swarm at startup, and offline requests."""
 
-from __future__ import annotations
-
 import json
 import stat
 import time

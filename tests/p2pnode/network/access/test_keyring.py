@@ -1,7 +1,5 @@
 """The keyring and its file."""
 
-from __future__ import annotations
-
 import random
 import stat
 from pathlib import Path

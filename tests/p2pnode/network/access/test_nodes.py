@@ -1,7 +1,5 @@
 """Nodes of an invitation-only swarm over the in-memory transport: joining, bans and absences."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable

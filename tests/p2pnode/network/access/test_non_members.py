@@ -3,8 +3,6 @@
 Set `ACCESS_ATTEMPTS=1000` for a longer attack.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

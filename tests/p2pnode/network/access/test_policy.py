@@ -1,7 +1,5 @@
 """The admission check of an invitation-only swarm, without a network."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The contract of every discovery source, in an environment without peers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Real multicast DNS on loopback, in a separate network namespace if privileges allow."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

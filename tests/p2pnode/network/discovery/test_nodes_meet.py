@@ -1,7 +1,5 @@
 """Whole nodes that find each other through mDNS, a relay or their known peers."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import Any

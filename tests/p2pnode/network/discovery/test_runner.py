@@ -1,7 +1,5 @@
 """Discovery with sources that fail, hang, return junk or recover. Time is virtual."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence

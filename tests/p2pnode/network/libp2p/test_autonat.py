@@ -1,7 +1,5 @@
 """AutoNAT: how a node learns whether it is reachable, and whom a relay dials back."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """DHT lookups over loopback, with p2pnode relays, py-libp2p's DHT and malicious servers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """The reason that users see for a failed dial."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """The timing of a dial's attempts, and the backoff for failed addresses."""
 
-from __future__ import annotations
-
 import trio
 import trio.testing
 

@@ -1,7 +1,5 @@
 """Links with high latency or low bandwidth, through `tests/support/proxy.py`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Iterator
 

@@ -3,8 +3,6 @@
 With HOSTILE_SCALE=10 there are 10,000 connects, and 1,000 of everything else: 33,000 streams.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import socket

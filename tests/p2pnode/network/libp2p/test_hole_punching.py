@@ -5,8 +5,6 @@ punching. If the routers map each destination to a different port, hole punching
 stays relayed. The tests are skipped without the necessary privileges.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack

@@ -3,8 +3,6 @@
 The tests follow the order of `p2pnode/network/libp2p/host/host.py`.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import socket

@@ -4,8 +4,6 @@ They run in a separate process (`tests/support/hostile_client.py`); the node and
 in this one. With HOSTILE_SCALE=10 there are 1,000 sockets in each phase.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Limits on inbound connections: per address, per subnet and in total, and eviction."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

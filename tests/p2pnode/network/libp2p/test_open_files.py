@@ -1,7 +1,5 @@
 """The limit on open files, tested in a separate process."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Dials without a node."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import AsyncIterator

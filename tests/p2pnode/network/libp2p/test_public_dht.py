@@ -1,7 +1,5 @@
 """The parts of the public network's client that need no Kubo: lookups, DNS, RSA and settings."""
 
-from __future__ import annotations
-
 import random
 import socket
 import threading

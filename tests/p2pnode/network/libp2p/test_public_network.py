@@ -3,8 +3,6 @@
 The public network itself is never contacted. `pytest -s` prints the times to connect.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack

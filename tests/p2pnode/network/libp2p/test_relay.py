@@ -1,7 +1,5 @@
 """Circuits over loopback: their limits, relays that fail, and untrusted requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

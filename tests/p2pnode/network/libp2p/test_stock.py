@@ -3,8 +3,6 @@
 Each test passes while its defect exists. After an upgrade, a failure may mean that a fix can go.
 """
 
-from __future__ import annotations
-
 import inspect
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """What a non-member can learn from an invitation-only swarm's node, and how it is turned away."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Behavior specific to libp2p: ports, addresses, backpressure, non-members and host failure."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import socket

@@ -1,7 +1,5 @@
 """The bridge between asyncio and trio: calls, cancellation, exceptions and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

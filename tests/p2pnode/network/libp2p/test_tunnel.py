@@ -3,8 +3,6 @@
 These tests are marked `long` because CI installs the proxies only before those.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterator

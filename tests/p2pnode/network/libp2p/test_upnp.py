@@ -1,7 +1,5 @@
 """UPnP port mappings against a fake router on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The patched Yamux: enforced windows, correct ping times, and reads that writes never block."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

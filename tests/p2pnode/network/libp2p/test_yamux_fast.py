@@ -1,7 +1,5 @@
 """The fast path through Yamux and Noise sends py-libp2p's bytes, in few and bounded frames."""
 
-from __future__ import annotations
-
 import random
 import struct
 import time

@@ -1,7 +1,5 @@
 """What a node sends to the stderr of its training loop, and how often."""
 
-from __future__ import annotations
-
 import logging
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """When `join` returns, the model holds the swarm's current weights. Otherwise it raises."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node names the members whose data its model is forgetting, and no others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

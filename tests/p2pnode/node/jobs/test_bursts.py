@@ -1,7 +1,5 @@
 """A node with a steady stream of samples rests once its model has converged."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

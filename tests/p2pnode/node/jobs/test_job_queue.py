@@ -4,8 +4,6 @@ Where publishing and merging a model take seconds, rounds must be long enough to
 small.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

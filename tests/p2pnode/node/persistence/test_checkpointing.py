@@ -3,8 +3,6 @@
 A checkpoint's files are durable before it is committed, and are deleted once it is obsolete.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Start numbers always increase, regardless of the clock."""
 
-from __future__ import annotations
-
 import time
 from itertools import pairwise
 from pathlib import Path

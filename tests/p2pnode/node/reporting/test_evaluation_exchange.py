@@ -1,7 +1,5 @@
 """Daemons pool their evaluations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """Pooled figures state which models they describe."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pnode.node.reporting.evaluation_exchange import read_evaluation

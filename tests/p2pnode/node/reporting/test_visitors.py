@@ -1,7 +1,5 @@
 """Which members count as being in another run, and which of those as a split."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a start means: each row of the guide's table, and the claims that must reset nobody."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Active hours: two days on a virtual clock, and nodes that suspend and resume."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The daily data cap: its arithmetic, its persistence, and enforcement by both transports."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Small parts of the driver: upload queuing, discovery retries and port reuse."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

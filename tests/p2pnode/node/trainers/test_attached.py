@@ -1,7 +1,5 @@
 """The node's side of an attached custom loop."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

@@ -1,7 +1,5 @@
 """Supervision of real training processes that are killed, crash, hang or print too much."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

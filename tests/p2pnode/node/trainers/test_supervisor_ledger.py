@@ -1,7 +1,5 @@
 """A real training process with a ledger: after a kill it continues with the same sum."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

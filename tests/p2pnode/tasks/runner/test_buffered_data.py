@@ -1,7 +1,5 @@
 """A task's buffer mirrors the ring file, and validation follows it."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

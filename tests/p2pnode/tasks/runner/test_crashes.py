@@ -1,7 +1,5 @@
 """Training processes that hang, are killed or find the disk full recover without data loss."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

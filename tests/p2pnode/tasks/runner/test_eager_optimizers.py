@@ -1,7 +1,5 @@
 """The patched optimizers take the same steps, without importing torch's compiler."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Training sessions that send their models in a lossy encoding."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

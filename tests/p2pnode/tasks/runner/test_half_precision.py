@@ -1,7 +1,5 @@
 """A task in half precision learns by sparse updates, together with members in float32."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

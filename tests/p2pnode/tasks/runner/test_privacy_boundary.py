@@ -1,7 +1,5 @@
 """A private learner has no way to obtain a signal that depends on local data."""
 
-from __future__ import annotations
-
 import inspect
 import math
 import threading

@@ -1,7 +1,5 @@
 """`Task(reward=…)`: `check` and `run` take it without a flag, whatever the reward's unit."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable

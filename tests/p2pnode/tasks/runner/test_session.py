@@ -1,7 +1,5 @@
 """A training session that exchanges whole models: merges, validation, export and resuming."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Statistics are shown before they are published, and withheld if they reveal too much."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A training session in scalars mode: the same entries always give the same bits."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """DP-SGD: the influence of one sample, the noise that is added, and the privacy budget."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A training step matches a hand-written loop, and rare faults in the data do not stop it."""
 
-from __future__ import annotations
-
 import math
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A training session in sparse mode: publishing, evaluation and resuming."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path

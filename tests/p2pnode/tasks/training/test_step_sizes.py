@@ -1,7 +1,5 @@
 """The creator calibrates the step sizes of `scalars` mode, and the run carries them."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """On a GPU, no fault goes unnoticed, moving layers stay in the swarm, and a step waits once."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections import Counter

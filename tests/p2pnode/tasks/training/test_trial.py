@@ -1,7 +1,5 @@
 """A task gets a trial run before a node relies on it, and is unchanged afterward."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Comparing the shared and local models, with any loss and metric."""
 
-from __future__ import annotations
-
 import dataclasses
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Signed progress records of a planned run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A planned run goes on only with its quorum, and a person can end each wait."""
 
-from __future__ import annotations
-
 import math
 import random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The end of an epoch is one call: members arrive, get all updates, and compare a digest."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

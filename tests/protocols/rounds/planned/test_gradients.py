@@ -1,7 +1,5 @@
 """A core sends its gradient only where it may, and false or malformed gradients do no harm."""
 
-from __future__ import annotations
-
 import math
 import struct
 from typing import Any

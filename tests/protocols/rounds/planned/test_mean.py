@@ -1,7 +1,5 @@
 """The collective `mean` returns the same result to all callers, and never hangs."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import defaultdict

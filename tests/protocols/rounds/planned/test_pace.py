@@ -1,7 +1,5 @@
 """Members of a planned run advance together and end with one sum, even if some fail."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Progress records reach the other members, and false or malformed records do no harm."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from random import Random

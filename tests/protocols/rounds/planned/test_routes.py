@@ -1,7 +1,5 @@
 """The members of a small run are all linked, and fast ones pass on the updates of slow ones."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Members of a planned run wait for updates that are in transit, but never forever."""
 
-from __future__ import annotations
-
 import math
 
 import pytest
