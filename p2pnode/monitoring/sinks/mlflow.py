@@ -6,7 +6,7 @@ This avoids MLflow's global state, which the user's training loop may be using.
 import time
 
 from mlflow import MlflowClient
-from mlflow.entities import Metric
+from mlflow.entities import LifecycleStage, Metric
 
 from p2pnode.monitoring.sinks.base import global_step
 from p2pnode.status.measurements import Measurements, NodeInfo
@@ -17,13 +17,20 @@ class Mlflow:
 
     def __init__(self, node: NodeInfo, target: str) -> None:
         self._client = MlflowClient(tracking_uri=target or None)
-        existing = self._client.get_experiment_by_name(node.swarm)
-        experiment = (
-            existing.experiment_id if existing else self._client.create_experiment(node.swarm)
-        )
         self._run = self._client.create_run(
-            experiment, tags={"peer_id": node.peer_id}, run_name=node.label
+            self._find_experiment(node.swarm), tags={"peer_id": node.peer_id}, run_name=node.label
         ).info.run_id
+
+    def _find_experiment(self, swarm: str) -> str:
+        """Return its id. A deleted experiment keeps its name, so its successor gets a number."""
+        name = swarm
+        number = 1
+        while existing := self._client.get_experiment_by_name(name):
+            if existing.lifecycle_stage == LifecycleStage.ACTIVE:
+                return str(existing.experiment_id)
+            number += 1
+            name = f"{swarm}-{number}"
+        return str(self._client.create_experiment(name))
 
     def record(self, measurements: Measurements) -> None:
         now = round(1000 * time.time())

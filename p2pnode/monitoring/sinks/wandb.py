@@ -4,6 +4,7 @@ Runs are grouped by swarm. This never prompts for an API key, because a daemon h
 """
 
 import os
+import re
 
 import wandb
 
@@ -11,6 +12,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.status.measurements import Measurements, NodeInfo
 
 PROJECT = "p2pnode"
+_RESERVED_IN_ID = re.compile(r"[:;,#?/']|^\s|\s$")
 
 
 class WeightsAndBiases:
@@ -32,11 +34,13 @@ class WeightsAndBiases:
             project=target or PROJECT,
             name=node.label,
             group=node.swarm,
-            id=f"{node.swarm}-{node.peer_id[-16:]}-{node.run}",
+            id=_RESERVED_IN_ID.sub("_", f"{node.swarm}-{node.peer_id[-16:]}-{node.run}"),
             resume="allow",
+            reinit="create_new",  # The application may have a run of its own.
             dir=str(node.data_dir),
             config={"peer_id": node.peer_id},
-            settings=wandb.Settings(silent=True, console="off"),
+            # The console and the application's code may contain an invitation.
+            settings=wandb.Settings(silent=True, console="off", save_code=False),
         )
         self._run.define_metric("*", step_metric="steps")
 
