@@ -1,47 +1,38 @@
-"""Hide invitations on the command line, which other users of the machine can read.
-
-Only Linux lets a process overwrite the arguments that `ps` shows, and even there an invitation is
-visible for a few tenths of a second. Elsewhere it stays visible until the process ends. On a shared
-machine, use `--join @FILE` or `--join -`.
-
-Source: `arg_start` and `arg_end` in proc(5). PostgreSQL and curl hide passwords the same way.
-"""
+"""Read the invitations in a command's arguments, and leave none where other code looks."""
 
 import os
 import re
 import sys
 from collections.abc import Iterable
-from pathlib import Path
+from itertools import pairwise
 from typing import BinaryIO
 
 from p2pnode.errors import INVITATION_START, ConfigError, ErrorCode, redact
+from p2pnode.user_code.command_line import hide_original_arguments
 
-# An invitation and the arguments after it, up to a flag or an address. "p2pnode-1" doesn't match.
-_SECRET = re.compile(
-    INVITATION_START.pattern + r"(?=[1-9A-HJ-NP-Za-km-z]{4})([^\0]+(?:\0(?![-/])[^\0]+)*)"
-)
 _FILE = re.compile(r"\.[a-z]{2,8}$", re.IGNORECASE)
-# Indices in /proc/self/stat, counted from 0 after the command's name.
-_ARG_START = 45
-_ARG_END = 46
 
 
-def hide_invitations() -> None:
-    """Overwrite invitations in the process's arguments. `sys.argv` keeps those that are used."""
+def take_arguments() -> list[str]:
+    """Return the command's arguments, and hide their invitations from the rest of the process."""
     # Phones and documents turn -- into a dash.
-    words = [re.sub(r"^-?[–—]-?(?=\w)", "--", word) for word in sys.argv]
-    sys.argv[:] = _rejoin_invitations(words)
-    for index, argument in enumerate(sys.argv):
+    words = _rejoin_invitations([re.sub(r"^-?[–—]-?(?=\w)", "--", word) for word in sys.argv])
+    sys.argv[1:] = map(_hide, words[1:])
+    hide_original_arguments()
+    arguments = []
+    for previous, word in pairwise(words):
         is_join = (
-            argument.startswith(("--join=", "join=", "--set=join="))
-            or sys.argv[index - 1] == "--join"
-            or sys.argv[1:2] == ["train"]
+            word.startswith(("--join=", "join=", "--set=join="))
+            or previous == "--join"
+            or words[1] == "train"
         )
-        if index and not is_join and redact(argument) != argument:
-            # Otherwise the error about an unexpected argument would quote it.
-            sys.argv[index] = INVITATION_START.split(argument)[0] + "p2pnode1…"
-    if sys.platform.startswith("linux") and any(map(_SECRET.search, words)):
-        _overwrite()
+        # Otherwise the error about an unexpected argument would quote the invitation.
+        arguments.append(word if is_join else _hide(word))
+    return arguments
+
+
+def _hide(word: str) -> str:
+    return word if redact(word) == word else INVITATION_START.split(word)[0] + "p2pnode1…"
 
 
 def _rejoin_invitations(words: list[str]) -> list[str]:
@@ -59,21 +50,6 @@ def _rejoin_invitations(words: list[str]) -> list[str]:
 def _is_path(word: str) -> bool:
     """Return whether a word is a multiaddr, or the file or directory that a command reads."""
     return word.startswith("/") or bool(_FILE.search(word)) or os.path.isdir(word)
-
-
-def _overwrite() -> None:
-    import ctypes
-
-    try:
-        fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
-        start = int(fields[_ARG_START])
-        end = int(fields[_ARG_END])
-    except OSError, ValueError, IndexError:
-        return
-    if 0 < start < end:
-        for match in _SECRET.finditer(ctypes.string_at(start, end - start).decode("latin-1")):
-            hidden = re.sub(r"[^\0]", "*", match[2]).encode()
-            ctypes.memmove(start + match.start(2), hidden, len(hidden))
 
 
 def read_invitations(given: Iterable[str] | None, stdin: BinaryIO | None = None) -> list[str]:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import NoReturn
 
-from p2pnode.cli.argv import hide_invitations
+from p2pnode.cli.argv import take_arguments
 from p2pnode.cli.render import ExitStatus
 from p2pnode.errors import (
     NO_WINDOWS,
@@ -48,7 +48,7 @@ def main() -> NoReturn:
         signal.signal(number, _exit_at_once)
     if sys.argv[1:2] in (["run"], ["train"]):  # They outlive a scheduler's warning.
         ignore(WARNING_SIGNALS)
-    hide_invitations()
+    arguments = take_arguments()
     from p2pnode.cli.commands import application
 
     # Takes a second on a small machine, long enough for a Ctrl-C.
@@ -58,12 +58,12 @@ def main() -> NoReturn:
         # SIGTERM ends a command as Ctrl-C does, with its clean-up.
         signal.signal(number, signal.default_int_handler)
     try:
-        app(prog_name="p2pnode")  # Raises SystemExit, unless the command fails.
+        app(arguments, prog_name="p2pnode")  # Raises SystemExit, unless the command fails.
     except SystemExit as exit_request:
         status: str | int | None = exit_request.code
     except (Exception, KeyboardInterrupt) as error:
         if os.environ.get("P2PNODE_DEBUG") == "1":
-            traceback.print_exception(error)
+            print(redact("".join(traceback.format_exception(error)).rstrip()), file=sys.stderr)
         status, message = explain(error)
         line, hints = split_hints(redact(message))
         if isinstance(error, P2PNodeError):

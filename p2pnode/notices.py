@@ -2,8 +2,9 @@
 
 import logging
 import sys
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import cast
+from typing import TextIO, cast
 
 from p2pnode.errors import with_hints
 
@@ -19,8 +20,11 @@ def notify(line: str, *hints: str) -> None:
 
 
 def show_secret(line: str) -> None:
-    """Show `line` on stderr, but not to the logging handlers, which may send it anywhere."""
-    _write(line)
+    """Show `line` on stderr, but not to logging handlers and trackers, which may send it anywhere.
+
+    Trackers record the console by replacing `write` on the stream itself, and not on its class.
+    """
+    _write(line, getattr(type(sys.stderr), "write", None))
 
 
 def printable(text: str) -> str:
@@ -37,10 +41,13 @@ def _above_progress_bars() -> AbstractContextManager[object]:
     return cast(AbstractContextManager[object], bars.external_write_mode(file=sys.stderr))
 
 
-def _write(line: str) -> None:
+def _write(line: str, write: Callable[[TextIO, str], object] | None = None) -> None:
     # stderr may be missing or closed.
     with suppress(AttributeError, OSError, ValueError), _above_progress_bars():
-        sys.stderr.write(f"{line}\n")
+        if write is None:
+            sys.stderr.write(f"{line}\n")
+        else:
+            write(sys.stderr, f"{line}\n")
 
 
 def _logs_to_stderr() -> bool:

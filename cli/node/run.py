@@ -137,7 +137,7 @@ def run(
     to resume. Flags apply to one start; put permanent settings in the config file.
     """
     settings = _load_flags(flags, config, os.environ)
-    os.environ.pop("P2PNODE_JOIN", None)  # The training process needs no invitation.
+    os.environ.pop("P2PNODE_JOIN", None)  # A tracker's process must not inherit it.
     signal.signal(PARENT_SIGNAL, signal.default_int_handler)
     if until_stdin_closes:
         stop_when_stdin_closes()

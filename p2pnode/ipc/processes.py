@@ -9,6 +9,7 @@ from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
 
+JOIN_VARIABLE = "P2PNODE_JOIN"
 _PACKAGE_ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -31,7 +32,7 @@ def python_executable() -> str:
 
 
 def child_environment() -> dict[str, str]:
-    """Return this process's environment, extended so that a child imports the same packages."""
+    """Return an environment with which a child imports the same packages, and no invitation."""
     origins = (
         spec.origin
         for name in ("torch", "typer", "trio")
@@ -43,6 +44,7 @@ def child_environment() -> dict[str, str]:
     site_directories = {*site.getsitepackages(), site.getusersitepackages()}
     # A source tree, or what a program has added to sys.path.
     paths = [directory for directory in directories if directory not in site_directories]
-    return dict(os.environ) | {
+    inherited = {name: value for name, value in os.environ.items() if name != JOIN_VARIABLE}
+    return inherited | {
         "PYTHONPATH": os.pathsep.join(filter(None, [*paths, os.environ.get("PYTHONPATH")]))
     }

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from numbers import Integral, Real
 from pathlib import Path
 from typing import Any, Literal
@@ -35,7 +35,7 @@ class Arguments:
     continue_finished: bool
     resume_step: int | Literal["run"]
     samples: int
-    invitation: str | None
+    invitation: str | None = field(repr=False)
     directory: Path
     config: Mapping[str, object]
     evaluate: Evaluate | None

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.cli.argv import hide_invitations, read_invitations
+from p2pnode.cli.argv import read_invitations, take_arguments
 from p2pnode.config.invitation import Invitation, encode
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.wire.identity import Identity, peer_text
@@ -96,5 +96,5 @@ def test_data_after_an_invitation_stay_a_separate_argument(
     (tmp_path / "notes").mkdir()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "argv", ["p2pnode", "train", "p2pnode1" + 60 * "A", data])
-    hide_invitations()
-    assert sys.argv[-1] == data
+    assert take_arguments()[-1] == data
+    assert sys.argv[1:] == ["train", "p2pnode1…", data]

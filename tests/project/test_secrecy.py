@@ -243,3 +243,39 @@ def test_command_line_is_hidden_at_startup(tmp_path: Path) -> None:
             assert str(tmp_path) in of_process(process.pid, "cmdline"), "the rest is still there"
         finally:
             process.kill()
+
+
+LAUNCHER = """
+import subprocess, sys
+import p2pnode
+from p2pnode.config.invitation import read_join
+
+if sys.argv[-1] == "child":
+    print(*read_join(sys.argv[-2].removeprefix("--join=").removeprefix("swarm.join=")))
+else:
+    print(sys.argv, sys.orig_argv, open("/proc/self/cmdline").read(), file=sys.stderr)
+    subprocess.run([sys.executable, *sys.argv, "child"], check=True)
+"""
+
+
+@pytest.mark.parametrize("form", ["{}", "--join={}", "swarm.join={}", "/ip4/127.0.0.1/tcp/1,{}"])
+def test_script_passes_an_invitation_on_without_having_it_in_its_arguments(
+    tmp_path: Path, form: str
+) -> None:
+    """Lightning starts the other ranks like this."""
+    prepare_directory(tmp_path / "alice")
+    ring = create_keyring(MAKER, "greenhouse")
+    save(tmp_path / "alice", ring)
+    invitation = encode(ring.invite(MAKER, (), int(time.time()) + 3600))
+    (tmp_path / "launcher.py").write_text(LAUNCHER)
+    result = subprocess.run(
+        [sys.executable, tmp_path / "launcher.py", form.format(invitation)],
+        env=environment(TMPDIR=str(tmp_path)),
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=COME_S,
+    )
+    assert invitation in result.stdout.split()
+    nothing_of(invitation, tmp_path / "alice", result.stderr, "the arguments")
+    assert {path.name for path in tmp_path.iterdir()} == {"alice", "launcher.py"}

@@ -14,6 +14,7 @@ from typing import Any
 from p2pnode.config.config import DEFAULT_SWARM, default_data_dir
 from p2pnode.config.invitation import date, decode, is_invitation, read_join
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.ipc.processes import JOIN_VARIABLE
 from p2pnode.notices import notify, printable, show_secret
 from p2pnode.paths import exists
 from p2pnode.protocols.wire.identity import peer_text
@@ -21,7 +22,6 @@ from p2pnode.status.network import Reach
 from p2pnode.status.node import NodeStatus
 from p2pnode.storage.directory import LOOPS, SWARM_KEY_FILE, peer_id, prepare_directory
 
-JOIN_VARIABLE = "P2PNODE_JOIN"
 # Time to ask a partner to start, but less than the ten minutes for which NCCL's other ranks wait.
 TIMEOUT_S = 300.0
 

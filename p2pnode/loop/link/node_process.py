@@ -35,9 +35,8 @@ from p2pnode.ipc.calls import (
     StopNode,
 )
 from p2pnode.ipc.codec import decode_answer, decode_named, encode_frame
-from p2pnode.ipc.processes import child_environment, python_executable
+from p2pnode.ipc.processes import JOIN_VARIABLE, child_environment, python_executable
 from p2pnode.ipc.service import Connection
-from p2pnode.loop.link.joining import JOIN_VARIABLE
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.effects import PaceChanged, TermsChanged
 from p2pnode.protocols.api.jobs import Request, Terms
@@ -299,7 +298,6 @@ def load_settings(
 
 def _spawn(log_path: Path) -> tuple[subprocess.Popen[bytes], socket.socket]:
     environment = child_environment()
-    environment.pop(JOIN_VARIABLE, None)  # The node's children need no invitation.
     with _reserve_standard_descriptors():
         loop_end, node_end = socket.socketpair()
     with ExitStack() as on_error, node_end:
