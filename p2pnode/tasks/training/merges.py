@@ -7,8 +7,6 @@ import math
 from collections.abc import Callable
 from contextlib import ExitStack
 
-import torch
-
 from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.model_files import load_state
 from p2pnode.learning.forward import remember
@@ -18,7 +16,7 @@ from p2pnode.protocols.merging.base import ModelReader
 from p2pnode.tasks.running_statistics import tracked_statistics
 from p2pnode.tasks.training.signals import DataSignals
 from p2pnode.tasks.training.steps import Steps
-from p2pnode.tasks.training.validation import MODEL_FAILURES
+from p2pnode.tasks.training.validation import MODEL_FAILURES, is_out_of_memory
 
 
 class TaskMerges:
@@ -142,9 +140,9 @@ class TaskMerges:
         try:
             self._signals.update_statistics()
             return self._signals.validation_loss()
-        except torch.OutOfMemoryError:
-            raise
-        except MODEL_FAILURES:
+        except MODEL_FAILURES as error:
+            if is_out_of_memory(error):
+                raise
             return math.nan
 
 

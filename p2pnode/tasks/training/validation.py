@@ -2,6 +2,7 @@
 
 import copy
 import math
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -29,7 +30,18 @@ from p2pnode.tasks.task import Task
 NUM_SAMPLES = 256  # Two standard errors of an accuracy of 80% are then five points.
 # What a task may raise for a peer's weights. `BCELoss`, for example, refuses outputs that are NaN.
 MODEL_FAILURES = (RuntimeError, ValueError, IndexError, ArithmeticError, AssertionError)
+# In the messages of the CPU's and MPS' allocators, C++, cuBLAS and cuDNN.
+_LACK_OF_MEMORY = re.compile(
+    r"out of memory|not enough memory|can(no|')t allocate memory|bad_alloc|alloc(ation)?_failed"
+    r"|invalid buffer size",
+    re.IGNORECASE,
+)
 _STATELESS_PACKAGES = ("torch.nn", "p2pnode.tasks")
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    """Return True if this machine has failed, and not the weights. Only CUDA has a type for it."""
+    return isinstance(error, torch.OutOfMemoryError) or bool(_LACK_OF_MEMORY.search(str(error)))
 
 
 def is_stateless(loss: object) -> bool:
@@ -110,9 +122,9 @@ class TaskValidation(Validation):
         self._beat()
         try:
             return self._measure(self._batches)
-        except torch.OutOfMemoryError:
-            raise
-        except MODEL_FAILURES:
+        except MODEL_FAILURES as error:
+            if is_out_of_memory(error):
+                raise
             samples = sum(batch.size for batch in self._batches)
             return Score.of_parts([PartLoss(math.inf, samples)], accuracy=0.0)
 

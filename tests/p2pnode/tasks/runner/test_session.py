@@ -219,6 +219,26 @@ def test_model_that_makes_the_loss_raise_is_refused(tmp_path: Path) -> None:
     assert result.harmful == (poison[0],)
 
 
+def with_little_memory(shard: Shard) -> Task:
+    """A task whose allocation fails for weights that are all zero, and so only in a merge."""
+
+    def allocate(layer: nn.Module, inputs: object) -> None:
+        if not layer.get_parameter("weight").any():
+            torch.empty(2**60, dtype=torch.uint8)
+
+    task = with_chances(shard)
+    task.model.get_submodule("0").register_forward_pre_hook(allocate)
+    return task
+
+
+def test_lack_of_memory_does_not_make_a_model_harmful(tmp_path: Path) -> None:
+    [member] = make_members(tmp_path, task_name(with_little_memory), count=1, merge="Mean")
+    member.train(50)
+    zeros = write_peer_blob(tmp_path, altered(member, torch.zeros_like))
+    with pytest.raises(RuntimeError, match="allocate"):
+        merge_blobs(member, 0.0, [(*zeros, 1.0)])
+
+
 def test_models_with_flipped_outputs_get_little_weight(tmp_path: Path) -> None:
     """Such models are no farther away than honest ones, and a merge with them would be kept."""
     first, second, third = make_members(tmp_path, count=3, merge="Mean")

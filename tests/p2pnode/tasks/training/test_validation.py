@@ -3,7 +3,7 @@
 import dataclasses
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
 from typing import Any
@@ -141,3 +141,25 @@ def test_wrong_classes_are_a_regression_with_any_metric(
         cross_entropy(task.model(inputs), targets).backward()
         optimizer.step()
     assert regression(*compare(task, test, untrained, other_class(task.model))) > 0.5
+
+
+def allocate_too_much() -> None:
+    torch.empty(2**60, dtype=torch.uint8)
+
+
+def fail_like_mps() -> None:
+    raise RuntimeError("MPS backend out of memory (MPS allocated: 17.9 GB)")
+
+
+@pytest.mark.parametrize("fail", [allocate_too_much, fail_like_mps])
+def test_lack_of_memory_does_not_count_against_a_peers_model(fail: Callable[[], None]) -> None:
+    task, test = trained()
+    shared = one_class(task.model, 5)
+
+    def fail_for_shared(model: nn.Module, inputs: object) -> None:
+        if torch.equal(model.state_dict()["2.bias"], shared["2.bias"]):
+            fail()
+
+    task.model.register_forward_pre_hook(fail_for_shared)
+    with pytest.raises(RuntimeError, match="memory"):
+        compare(task, test, deepcopy(task.model.state_dict()), shared)
