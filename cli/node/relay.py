@@ -103,7 +103,8 @@ def relay(
         str | None, _size_option("Traffic limit per connection and second. [default: 4 MB]")
     ] = None,
     max_circuit_size: Annotated[
-        str | None, _size_option("Bytes after which a relayed connection ends. [default: 4 GiB]")
+        str | None,
+        _size_option("Bytes in one direction that end a relayed connection. [default: 4 GiB]"),
     ] = None,
     as_json: AsJson = False,
 ) -> None:

@@ -9,6 +9,7 @@ relay only while no peer can dial this node.
 
 import logging
 import random
+import time
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -45,8 +46,13 @@ from p2pnode.status.network import NatMapping, NatStatus, ReachabilityState, Rel
 RELAYS_MAX = 4  # Relays in `via` that are used.
 RESERVATIONS_MAX = 2  # Concurrent reservations, so that one relay may fail.
 MEMBER_RELAYS_MAX = 2  # Relays that are found among the members.
-# Interval for renewing a reservation. This also keeps NAT mappings alive.
-RENEW_S = 60.0
+# Interval between checks that a relay answers. Yamux's pings keep NAT mappings alive.
+CHECK_S = 60.0
+# A reservation is renewed at half of its remaining time, which follows from the relay's clock.
+# These bounds limit the harm of a wrong clock. By default, rust-libp2p allows a renewal in 120 s,
+# old versions of go-libp2p allow one in 450 s, and our relays require one in 600 s.
+RENEW_S_MIN = 60.0
+RENEW_S_MAX = 500.0
 # Interval between dial-back requests to one relay.
 DIAL_BACK_S = 300.0
 # Backoff between attempts to connect to a relay.
@@ -227,7 +233,7 @@ class AutoNat:
             finally:
                 relay.connected = relay.reserved = False
                 self._relay_client.reserved_addresses.pop(relay.peer, None)
-                was_stable = trio.current_time() > started_at + RENEW_S
+                was_stable = trio.current_time() > started_at + CHECK_S
                 relay.failures = 0 if was_stable else relay.failures + 1
                 self._mark_tried(relay)
             if relay.in_public_network and relay.error:
@@ -245,10 +251,11 @@ class AutoNat:
         Returns:
             True if the relay is no longer needed, and False if the connection ended.
         """
+        renew_at = 0.0
         while not connection.is_closed:
             async with self._reserving:
-                if self._needs(relay):
-                    await self._reserve(relay, connection)
+                if self._needs(relay) and trio.current_time() >= renew_at:
+                    renew_at = await self._reserve(relay, connection)
                     self._announce()
             # Through a proxy, the relay would dial back the proxy's address.
             is_direct = not is_proxied(get_yamux(connection).session.raw)
@@ -265,8 +272,11 @@ class AutoNat:
             if not (relay.reserved and self._needs(relay)):
                 return True
             self._mark_tried(relay)
-            with trio.move_on_after(RENEW_S * random.uniform(0.8, 1.0)):
+            check_at = trio.current_time() + CHECK_S * random.uniform(0.8, 1.0)
+            with trio.move_on_at(min(check_at, renew_at)):
                 await connection.event_closed.wait()
+                return False
+            await _probe_relay(connection)  # A relay that hangs keeps its connection open.
         return False
 
     def _needs(self, relay: RelayNode) -> bool:
@@ -287,7 +297,7 @@ class AutoNat:
         request.dial.peer.addrs.extend(
             Multiaddr(address).to_bytes() for address in self._candidates()
         )
-        relay.next_dial_back_at = trio.current_time() + RENEW_S / 2
+        relay.next_dial_back_at = trio.current_time() + CHECK_S / 2
         try:
             response = (
                 await request_response(connection, AUTONAT, request, NatMessage)
@@ -311,14 +321,16 @@ class AutoNat:
         guesses = [f"/ip4/{ip}/tcp/{port}" for ip in seen for port in ports]
         return list(dict.fromkeys([*self._mapped, *guesses, *self._direct()]))[:CANDIDATES_MAX]
 
-    async def _reserve(self, relay: RelayNode, connection: SwarmConn) -> None:
-        """Reserve a slot at a relay. Raises `FAULTS`."""
+    async def _reserve(self, relay: RelayNode, connection: SwarmConn) -> float:
+        """Reserve a slot at a relay, and return when to renew it. Raises `FAULTS`."""
         # A circuit may arrive before the response.
         self._relay_client.reserved_addresses[relay.peer] = relay.address + CIRCUIT
-        check_accepted(
-            await request_response(connection, HOP, HopMessage(type=HopMessage.RESERVE), HopMessage)
-        )
+        request = HopMessage(type=HopMessage.RESERVE)
+        response = await request_response(connection, HOP, request, HopMessage)
+        check_accepted(response)
         relay.reserved = True
+        remaining_s = response.reservation.expire - time.time()
+        return trio.current_time() + min(max(RENEW_S_MIN, remaining_s / 2), RENEW_S_MAX)
 
     async def _search_members(self, nursery: trio.Nursery) -> None:
         """Look for a relay among the members that were dialed at public addresses."""
@@ -343,9 +355,7 @@ class AutoNat:
 
     async def _offers_relay(self, link: PeerLink) -> bool:
         try:
-            with trio.fail_after(ANSWER_S_MAX):
-                stream = await open_stream(link.connection, HOP, ANSWER_S_MAX)
-                await stream.reset()
+            await _probe_relay(link.connection)
         except FAULTS:
             return False
         return True
@@ -397,6 +407,13 @@ class AutoNat:
         if len(endpoints) < 2:
             return NatMapping.UNKNOWN
         return NatMapping.SAME if len(set(endpoints)) == 1 else NatMapping.DIFFERS
+
+
+async def _probe_relay(connection: SwarmConn) -> None:
+    """Raise `FAULTS` unless the peer answers as a relay. This requests nothing."""
+    with trio.fail_after(ANSWER_S_MAX):
+        stream = await open_stream(connection, HOP, ANSWER_S_MAX)
+        await stream.reset()
 
 
 def is_public(address: str) -> bool:

@@ -63,7 +63,7 @@ class RelayLimits:
     reservations_max: int = 64
     # For nodes behind one router. An IPv6 address counts by its /64.
     reservations_per_address_max: int = 8
-    reservation_s: float = 600.0  # Clients renew every minute. go-libp2p uses 1 h.
+    reservation_s: float = 600.0  # Clients renew at half time. go-libp2p uses 1 h.
     circuits_max: int = 32  # Each may buffer four windows of 1 MiB.
     circuits_per_peer_max: int = 8  # At either end: half of a connection's streams.
     # Burst of circuits to one peer. Its connection allows a burst of 32 streams, then 8 per second.
@@ -72,7 +72,7 @@ class RelayLimits:
     circuit_opens_per_s: float = 2.0
     circuit_s_max: float = 7200.0  # Then the peers open a new circuit.
     circuit_idle_s_max: float = 120.0  # p2pnode peers ping each other every few seconds.
-    # Both directions combined: 16 models of 256 MiB. go-libp2p's 128 KiB is less than one model.
+    # In each direction: 16 models of 256 MiB. go-libp2p's 128 KiB is less than one model.
     circuit_bytes_max: int = 4 * 1024**3
     # Both directions combined: 32 Mbit/s per circuit.
     circuit_bytes_per_s: float = 4e6
@@ -276,11 +276,10 @@ class RelayServer:
     async def _forward(self, source: NetStream, target: NetStream) -> None:
         """Forward bytes both ways until one end closes or the circuit reaches a limit."""
         limits = self.limits
-        bytes_left = limits.circuit_bytes_max
         limiter = RateLimiter(limits.circuit_bytes_per_s, limits.circuit_burst_s)
 
         async def pump(read: NetStream, write: NetStream) -> None:
-            nonlocal bytes_left
+            bytes_left = limits.circuit_bytes_max
             try:
                 while data := await read.read(PIECE_BYTES):
                     now = trio.current_time()

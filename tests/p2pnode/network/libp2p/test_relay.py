@@ -17,6 +17,7 @@ from p2pnode._bundled.libp2p.protocol_muxer.multiselect_communicator import Mult
 from p2pnode._bundled.libp2p.relay.circuit_v2.pb.circuit_pb2 import (
     HopMessage,
     PeerId,
+    Reservation,
     Status,
     StopMessage,
 )
@@ -40,7 +41,7 @@ from p2pnode.protocols.wire.messages import CIRCUIT
 from p2pnode.status.link_failures import LinkFailure
 from tests.support.relays import NOWHERE, Relays, ask, circuits, inner, link
 from tests.support.transports import seed
-from tests.support.waiting import COME_S, until
+from tests.support.waiting import COME_S, NEVER_S, until
 
 pytestmark = pytest.mark.realtime
 
@@ -372,6 +373,45 @@ async def test_reservation_ends_on_expiry_or_disconnect(
     first = held[0].connection
     await until(lambda: bool(first.is_closed), "the end of a place that nobody renewed")
     await until(lambda: bool(circuits(alice)), "a new place")
+
+
+@pytest.mark.parametrize("lasts_s", [3600.0, 3.0])
+async def test_reservation_is_renewed_by_its_expiry_and_not_at_each_check(
+    world: Relays, monkeypatch: pytest.MonkeyPatch, lasts_s: float
+) -> None:
+    is_short = lasts_s < 60
+    monkeypatch.setattr(autonat, "CHECK_S", NEVER_S if is_short else 0.2)
+    monkeypatch.setattr(autonat, "RENEW_S_MIN", 0.2)
+    relay = await world.relay()
+    requests: list[int] = []  # One for each stream; -1 until its request arrives.
+
+    async def serve(stream: Any, connection: Any) -> None:
+        requests.append(-1)
+        requests[-1] = (await read_message(stream, HopMessage)).type
+        granted = Reservation(expire=int(time.time() + lasts_s))
+        response = HopMessage(type=HopMessage.STATUS, status=Status.OK, reservation=granted)
+        await write_message(stream, response)
+
+    inner(relay)._engine.host.serve(HOP, serve, listed=True)
+    alice = await world.hidden(1, relay)
+    if is_short:
+        await until(lambda: requests.count(HopMessage.RESERVE) > 2, "two renewals")
+    else:
+        await until(lambda: len(requests) > 3, "three checks")
+        assert requests.count(HopMessage.RESERVE) == 1
+    assert circuits(alice)
+
+
+async def test_byte_limit_applies_to_each_direction(world: Relays) -> None:
+    relay = await world.relay(limits=RelayLimits(circuit_bytes_max=1_000_000))
+    alice = await world.hidden(1, relay)
+    bob = await world.hidden(2, relay)
+    await link(alice, bob)
+    for sender, receiver in ((alice, bob), (bob, alice)):
+        for _ in range(3):
+            sender.transport.send(receiver.peer, CHUNK, bulk=True)
+        await receiver.next(Frame, 3)
+    assert not alice.all(PeerDown)
 
 
 async def test_circuit_closes_at_byte_limit(world: Relays) -> None:
