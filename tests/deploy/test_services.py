@@ -55,6 +55,13 @@ def test_unit_leaves_gpus_accessible(name: str, groups: str | None) -> None:
     assert settings["ExecStartPre"].startswith("-+"), "outside the sandbox, and optional"
 
 
+def test_unit_lets_compiled_kernels_load_from_its_home() -> None:
+    text = (ROOT / "deploy/p2pnode.service").read_text()
+    settings = dict(re.findall(r"^(\w+)=(.*)", text, re.MULTILINE))
+    assert settings["Environment"] == f"HOME=/var/lib/{settings['StateDirectory']}"
+    assert settings["ExecPaths"] == f"-/var/lib/private/{settings['StateDirectory']}"
+
+
 def _command_lines() -> list[list[str]]:
     """Return the `p2pnode` command lines in deploy/."""
     unit = re.findall(
