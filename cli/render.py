@@ -133,10 +133,10 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
     from rich.text import Text
 
     result = Table(box=SIMPLE_HEAD, pad_edge=False)
+    # Text: the name of a metric or a peer must not be read as markup.
     for index, column in enumerate(columns):
-        result.add_column(column, justify="right" if index else "left", overflow="fold")
+        result.add_column(Text(column), justify="right" if index else "left", overflow="fold")
     for row in rows:
-        # Text: a peer's name must not be read as markup.
         result.add_row(*(Text(cell) for cell in row))
     return result
 
