@@ -111,6 +111,7 @@ class LoopCallback:
     ) -> None:
         self._plan = steps
         self._decides_jointly = False
+        self._is_preempted = False
         self._samples = samples
         self._shares_gradients = share_gradients
         self._join_swarm = partial(
@@ -165,6 +166,7 @@ class LoopCallback:
             )
         plan = steps if self._plan is None else self._plan
         self.outcome = None
+        self._is_preempted = False
         self._decides_jointly = decides and plan != math.inf
         if decides and not self._decides_jointly:
             notify(OWN_DECISIONS)
@@ -205,6 +207,8 @@ class LoopCallback:
 
     def _pool(self, metrics: Mapping[str, float], *, samples: int) -> Mapping[str, float]:
         """Return the members' mean of metrics, each of which is a mean over `samples` samples."""
+        if self._is_preempted and self._decides_jointly:
+            return dict.fromkeys(metrics, math.nan)  # No other member has evaluated this model.
         if self.swarm is None or not (metrics and self._decides_jointly):
             return metrics
         if self.swarm.hooks.are_all_private():
@@ -214,12 +218,25 @@ class LoopCallback:
     def _hold_shared(self, *, wait: bool = False) -> None:
         """Load the shared weights until `_release_shared`. Only a planned run can wait."""
         if self.swarm is not None:
-            self.swarm.hooks.hold_shared(wait=wait)
+            self.swarm.hooks.hold_shared(wait=wait and not self._is_preempted)
 
     def _release_shared(self) -> None:
         """Restore the local weights, unless another callback has since changed the model."""
         if self.swarm is not None:
             self.swarm.hooks.release_shared()
+
+    def _leave(self) -> None:
+        """Finish the run, or leave it for the next job if this one is preempted."""
+        swarm = self.swarm
+        if swarm is None:
+            return
+        if self._is_preempted:
+            swarm.hooks.call_while_waiting(lambda: None)
+            swarm.suspend()
+        else:
+            swarm.close()
+        self.outcome = swarm.outcome
+        self.swarm = None
 
 
 def count_samples(loader: Any) -> int:

@@ -6,7 +6,7 @@ when training ends. In a distributed job, rank 0 runs the node.
 
 import math
 import signal
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -39,8 +39,9 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
 
     Evaluations and checkpoints use the shared weights, and each epoch ends like `Swarm.epoch`.
     `EarlyStopping`, `ModelCheckpoint` and `ReduceLROnPlateau` get the members' mean of the metric
-    that they monitor, so all members stop at one epoch, and keep the same best model. See
-    `LoopCallback` for the arguments and attributes.
+    that they monitor, so all members stop at one epoch, and keep the same best model. SIGTERM
+    suspends the run, and so does `max_time` before the end of the plan. See `LoopCallback`
+    for the arguments and attributes.
 
     Example:
         ```python
@@ -56,6 +57,8 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Run before other callbacks, to preserve weights that they load, such as averages."""
         trainer.callbacks = sorted(trainer.callbacks, key=lambda callback: callback is not self)
+        # Lightning calls no callback for a checkpoint with `weights_only`.
+        trainer.save_checkpoint = partial(self._save_shared, trainer)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join the swarm. A fit that resumes from `ckpt_path` returns to its last run."""
@@ -67,17 +70,18 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         self._steps = trainer.global_step
         estimate = trainer.estimated_stepping_batches
         steps = estimate if 0 < estimate < math.inf else 0
+        # Unlike `global_step`, this counts a batch once, however many optimizers it has.
+        batches = trainer.fit_loop.epoch_loop._batches_that_stepped
         with _thawing(trainer, pl_module):
             swarm = self._join(
                 pl_module,
                 trainer.train_dataloader,
                 steps=steps,
-                # Unlike `global_step`, this counts a batch once, however many optimizers it has.
-                steps_taken=trainer.fit_loop.epoch_loop._batches_that_stepped,
+                steps_taken=max(batches, self._steps_by_limit(trainer, steps)),
                 decides=bool(_monitored(trainer)),
                 clipping=_clipping_of(trainer),
             )
-        swarm.hooks.call_while_waiting(partial(_exit_after_sigterm, trainer))
+        swarm.hooks.call_while_waiting(partial(self._stop_if_preempted, trainer))
         steps = steps or swarm.hooks.plan
         if self._decides_by_steps(trainer):
             schedule = _step_schedule(trainer, steps)
@@ -102,17 +106,25 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         if self.swarm is None or trainer.global_step <= self._steps:
             return
         self._steps = trainer.global_step
-        self.swarm.step(outputs.get("loss") if isinstance(outputs, Mapping) else outputs)
-        for callback in trainer.checkpoint_callbacks:
-            interval = getattr(callback, "_every_n_train_steps", 0)
-            if interval and self._steps % interval == 0:  # The model is about to be saved.
-                self._hold_shared()
+        loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
+        steps_due = self._steps_by_limit(trainer, self.swarm.hooks.plan) - self.swarm.steps
+        for _ in range(max(1, steps_due)):
+            if self.swarm is not None:  # It may be suspended during a step.
+                self.swarm.step(loss)
+
+    def _steps_by_limit(self, trainer: Trainer, plan: int) -> int:
+        """Return the progress toward `max_steps`, which counts the steps of all optimizers."""
+        limit: int = trainer.max_steps
+        if self._plan is not None or limit <= 0:
+            return 0
+        return min(int(trainer.global_step), limit) * plan // limit
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Load the shared weights.
 
         They stay until the next step, so they are also the ones saved.
         """
+        self._check_time_limit(trainer)
         ends_epoch = trainer.is_last_batch and _meets_after_epochs(trainer)
         self._hold_shared(wait=self._decides_jointly or ends_epoch)
 
@@ -122,6 +134,7 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
             metrics = trainer.callback_metrics
             scalars = {name: float(value) for name, value in metrics.items() if value.numel() == 1}
             self.swarm.hooks.log_metrics(scalars)
+        if trainer.state.fn == "fit":  # Also after a suspension.
             self._pool_monitored(trainer, trainer.val_dataloaders)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -130,6 +143,7 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         If members validate within epochs, only some may have just done so. So the calls here must
         differ from those of a validation.
         """
+        self._check_time_limit(trainer)
         meets = _meets_after_epochs(trainer)
         self._hold_shared(wait=meets and not self._decides_by_steps(trainer))
         if meets:
@@ -148,33 +162,62 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         for name, value in self._pool(own, samples=count_samples(loader)).items():
             tensors[name].data.fill_(value)  # The trainer refills the mapping from these tensors.
 
-    def on_save_checkpoint(
-        self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
-    ) -> None:
-        """Put the shared weights into a checkpoint that is saved at any other time."""
-        if self.swarm is not None and not self.swarm.hooks.has_shared_weights:
-            self._hold_shared()
-            checkpoint["state_dict"] = {
-                name: value.detach().clone() for name, value in pl_module.state_dict().items()
-            }
-            self._release_shared()
+    def _save_shared(self, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
+        """Wrap `Trainer.save_checkpoint`, which may be called at any time."""
+        if self._is_preempted:
+            _reopen_epoch(trainer)
+        is_held = self.swarm is not None and self.swarm.hooks.has_shared_weights
+        self._hold_shared()
+        try:
+            type(trainer).save_checkpoint(trainer, *args, **kwargs)
+        finally:
+            if not is_held:
+                self._release_shared()
+
+    def _is_out_of_time(self, trainer: Trainer, *, intervals: Collection[str]) -> bool:
+        """Return True if a `Timer` with one of these intervals ends the fit before its plan.
+
+        An open-ended run has no plan, so its time limit is its regular end.
+        """
+        if self.swarm is None or self.swarm.steps >= self.swarm.hooks.plan:
+            return False
+        timers = (each for each in trainer.callbacks if isinstance(each, callbacks.Timer))
+        seconds_left = (timer.time_remaining() for timer in timers if timer._interval in intervals)
+        has_expired = any(seconds is not None and seconds <= 0 for seconds in seconds_left)
+        return has_expired and bool(trainer.fit_loop._can_stop_early)
+
+    def _check_time_limit(self, trainer: Trainer) -> None:
+        """Follow the clock of rank 0, as the `Timer` does. All ranks must call this."""
+        if trainer.should_stop:
+            is_out_of_time = self._is_out_of_time(trainer, intervals=("step", "epoch"))
+            self._is_preempted |= trainer.strategy.broadcast(is_out_of_time)
+
+    def _stop_if_preempted(self, trainer: Trainer) -> None:
+        """The trainer looks only between steps, but the awaited member may be preempted too."""
+        if trainer.received_sigterm:
+            raise SystemExit(128 + signal.SIGTERM)
+        # Other ranks can't take part while rank 0 waits.
+        if trainer.world_size == 1 and self._is_out_of_time(trainer, intervals=("step",)):
+            trainer.should_stop = True
+            self._is_preempted = True
+            self._leave()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the swarm with the final model. Other callbacks may still load their own."""
-        if self.swarm is not None:
-            _clipping_of(trainer).give_back()
-            self.outcome = self.swarm.close()
-            self.swarm = None
+        _clipping_of(trainer).give_back()
+        self._check_time_limit(trainer)
+        self._leave()
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Leave the swarm with the local weights. Other ranks may be at a different step."""
-        if self.swarm is not None:
-            _clipping_of(trainer).give_back()
+        _clipping_of(trainer).give_back()
+        if trainer.received_sigterm and trainer.world_size == 1:
+            self._is_preempted = True
+        elif self.swarm is not None:
             self.swarm.__exit__(type(exception), exception, exception.__traceback__)
-            self.outcome = self.swarm.outcome
-            self.swarm = None
+        self._leave()
 
 
 @contextmanager
@@ -244,10 +287,13 @@ def _warn_of_local_averages(trainer: Trainer, steps: int) -> None:
             notify(LOCAL_AVERAGE.format(name=type(callback).__name__))
 
 
-def _exit_after_sigterm(trainer: Trainer) -> None:
-    """Lightning's handler only sets a flag, which the trainer reads between two steps."""
-    if trainer.received_sigterm:
-        raise SystemExit(128 + signal.SIGTERM)
+def _reopen_epoch(trainer: Trainer) -> None:
+    """Lightning takes an epoch that a time limit has cut short for complete, and skips its rest."""
+    loop = trainer.fit_loop
+    if not loop.epoch_loop._num_ready_batches_reached():
+        for counts in (loop.epoch_progress.total, loop.epoch_progress.current):
+            counts.processed = counts.started - 1
+            counts.completed = counts.started - 1
 
 
 def _monitored(trainer: Trainer) -> list[str]:

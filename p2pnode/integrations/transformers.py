@@ -6,12 +6,17 @@ too. In a distributed job (`torchrun`, `accelerate launch`), rank 0 runs the nod
 """
 
 import math
+import traceback
 from collections.abc import Mapping
+from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers.trainer_callback import CallbackHandler
 
 from p2pnode.integrations.callback import LoopCallback, TrainerClipping, count_samples
 from p2pnode.integrations.schedule import Schedule
@@ -28,13 +33,18 @@ class _LossHook:
     """A forward hook that keeps the last training loss. It is copied and pickled with the model.
 
     If the `Trainer` computes the loss itself, the outputs hold none.
+
+    Attributes:
+        is_partial: Whether the model has divided `loss` by the items of all accumulated batches.
     """
 
     loss: Tensor | None = None
+    is_partial = False
 
-    def __call__(self, model: nn.Module, inputs: Any, outputs: Any) -> None:
+    def __call__(self, model: nn.Module, args: Any, kwargs: dict[str, Any], outputs: Any) -> None:
         if not model.training:
             return
+        self.is_partial = kwargs.get("num_items_in_batch") is not None
         if isinstance(outputs, Mapping):
             loss = outputs.get("loss")
         else:
@@ -47,7 +57,8 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
 
     Evaluations and checkpoints use the shared weights. `metric_for_best_model` is replaced by its
     mean over the members, so that early stopping, a plateau scheduler and `load_best_model_at_end`
-    decide alike for all. See `LoopCallback` for the arguments and attributes.
+    decide alike for all. With `enable_jit_checkpoint`, SIGTERM suspends the run. See `LoopCallback`
+    for the arguments and attributes.
 
     Example:
         ```python
@@ -60,6 +71,7 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
     """
 
     _loss_hook = _LossHook()
+    _losses: tuple[Tensor, ...] = ()  # Of the batches of this step.
     _hook_handle: RemovableHandle | None = None
     _waits_after_epochs = False
 
@@ -75,7 +87,7 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         """Join the swarm. With `resume_from_checkpoint`, it returns to its last run."""
         self._remove_hook()  # It may be left over from a run that raised an exception.
         loader = kwargs.get("train_dataloader")
-        self._join(
+        swarm = self._join(
             model,
             loader,
             steps=state.max_steps,
@@ -83,6 +95,10 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
             decides=args.metric_for_best_model is not None and args.eval_strategy != "no",
             clipping=_clipping_of(args),
         )
+        if (manager := _find_checkpoint_manager()) is not None:
+            manager.execute_jit_checkpoint = partial(self._save_and_suspend, manager)
+            if args.world_size == 1:  # Other ranks can't take part while rank 0 waits.
+                swarm.hooks.call_while_waiting(partial(_save_if_requested, manager))
         decides_by_steps = self._decides_jointly and args.eval_strategy == "steps"
         decides_by_epochs = self._decides_jointly and not decides_by_steps
         self._waits_after_epochs = decides_by_epochs or args.save_strategy == "epoch"
@@ -94,7 +110,17 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
                 hints=[BY_STEPS_HINT] if self._shares_gradients else SCHEDULE_HINTS,
             )
         self._loss_hook = _LossHook()
-        self._hook_handle = model.register_forward_hook(self._loss_hook)
+        self._losses = ()
+        self._hook_handle = model.register_forward_hook(self._loss_hook, with_kwargs=True)
+
+    def _save_and_suspend(self, manager: Any) -> None:
+        """Wrap the checkpoint after SIGTERM, of which the trainer notifies no callback."""
+        self._is_preempted = True
+        manager.trainer.control.should_training_stop = True
+        _clipping_of(manager.trainer.args).give_back()
+        with nullcontext() if self.swarm is None else self.swarm.shared():
+            type(manager).execute_jit_checkpoint(manager)
+        self._leave()
 
     def _step_schedule(self, state: TrainerState, epochs: float) -> Schedule:
         ratio = state.max_steps / state.eval_steps
@@ -113,17 +139,36 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
             self._hook_handle.remove()
             self._hook_handle = None
 
+    def on_substep_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Keep the loss of a batch whose gradients are accumulated."""
+        self._keep_loss()
+
+    def _keep_loss(self) -> None:
+        if self._loss_hook.loss is not None:
+            self._losses += (self._loss_hook.loss.clone(),)  # The next batch may overwrite it.
+
+    def _take_step_loss(self) -> Tensor | None:
+        self._keep_loss()
+        losses = self._losses
+        self._losses = ()
+        if not losses:
+            return None
+        return torch.stack(losses).sum(0) / (1 if self._loss_hook.is_partial else len(losses))
+
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Exchange updates, and load the shared weights if the trainer evaluates or saves next."""
         _clipping_of(args).give_back()  # A checkpoint holds the arguments.
+        loss = self._take_step_loss()
         if self.swarm is not None:
-            self.swarm.step(self._loss_hook.loss)
-            if self._decides_jointly and args.eval_strategy == "steps":
-                # Older trainers evaluate the last step only if `eval_steps` divides the plan.
-                control.should_evaluate |= state.global_step >= state.max_steps
-            self._prepare_model(control, wait=control.should_evaluate and self._decides_jointly)
+            self.swarm.step(loss)
+        if self._decides_jointly and args.eval_strategy == "steps":
+            # Older trainers evaluate the last step only if `eval_steps` divides the plan.
+            control.should_evaluate |= state.global_step >= state.max_steps
+        self._prepare_model(control, wait=control.should_evaluate and self._decides_jointly)
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -132,13 +177,14 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         self._prepare_model(control, wait=self._waits_after_epochs)
 
     def _prepare_model(self, control: TrainerControl, *, wait: bool) -> None:
-        if self.swarm is None:
-            return
-        if control.should_training_stop:
+        if self.swarm is not None and control.should_training_stop:
             self._remove_hook()
             self.swarm.hooks.finish()
         elif control.should_evaluate or control.should_save:
             self._hold_shared(wait=wait)
+        if self._is_preempted:  # The next job must resume from the checkpoint that exists.
+            control.should_evaluate = False
+            control.should_save = False
 
     def on_log(
         self,
@@ -185,10 +231,26 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Leave the swarm. The trainer may have just loaded its best model."""
-        if self.swarm is not None:
-            self._remove_hook()
-            self.outcome = self.swarm.close()
-            self.swarm = None
+        self._remove_hook()
+        self._leave()
+
+
+def _find_checkpoint_manager() -> Any:
+    """Return the calling trainer's `CheckpointManager`, if it has `enable_jit_checkpoint`.
+
+    A callback receives neither the trainer nor the other callbacks.
+    """
+    for frame, _ in traceback.walk_stack(None):
+        if isinstance(handler := frame.f_locals.get("self"), CallbackHandler):
+            managers = (getattr(each, "jit_manager", None) for each in handler.callbacks)
+            return next(filter(None, managers), None)
+    return None
+
+
+def _save_if_requested(manager: Any) -> None:
+    """The trainer looks only between steps, but the awaited member may be preempted too."""
+    if manager.is_checkpoint_requested:
+        manager.execute_jit_checkpoint()
 
 
 def _clipping_of(args: TrainingArguments) -> TrainerClipping:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from p2pnode import OutcomeReason
+from p2pnode import OutcomeReason, Swarm
 from p2pnode.learning.digest import weights_digest
 from tests.p2pnode.integrations.frameworks import (
     Classifier,
@@ -24,7 +24,7 @@ from tests.p2pnode.integrations.frameworks import (
     needs_frameworks,
     training_arguments,
 )
-from tests.support.sites import ALONE, Captured, Site
+from tests.support.sites import ALONE, Captured, Site, real_nodes
 from tests.support.sparse_loop import reported
 from tests.support.threads import in_thread
 from tests.support.waiting import COME_S
@@ -250,3 +250,103 @@ def test_transformers_trainer_leaves_an_open_ended_run_with_the_shared_or_best_m
     assert outcome.reason is (OutcomeReason.LOADED if best == "first" else OutcomeReason.SHARED)
     if best:
         assert loss == pytest.approx(logged[0 if best == "first" else -1], rel=1e-5)
+
+
+@pytest.mark.third_party
+@pytest.mark.parametrize("limits", [{}, {"max_epochs": 4}, {"max_epochs": 2}], ids=str)
+def test_lightning_completes_the_plan_with_several_optimizers(
+    limits: dict[str, int], ann: Site
+) -> None:
+    """`max_steps` counts the steps of all optimizers, which need not step equally often."""
+    from p2pnode.integrations.lightning import SwarmCallback
+
+    progress = []
+
+    class Gan(lightning_classifier()):
+        def __init__(self) -> None:
+            super().__init__()
+            self.automatic_optimization = False
+
+        def training_step(self, batch: Any, index: int) -> None:
+            for optimizer in self.optimizers()[: 1 + index % 2]:
+                optimizer.zero_grad()
+                self.manual_backward(super().training_step(batch, index))
+                optimizer.step()
+
+        def on_train_batch_end(self, *others: Any) -> None:
+            assert ours.swarm is not None
+            progress.append(ours.swarm.steps / ours.swarm.hooks.plan)
+
+        def configure_optimizers(self) -> list[torch.optim.Optimizer]:
+            return [torch.optim.SGD([value], self.rate) for value in self.parameters()]
+
+    ours = SwarmCallback(data_dir=ann.directory, config=ALONE)
+    trainer = lightning_trainer(
+        max_steps=41, callbacks=[ours], enable_checkpointing=False, **limits
+    )
+    trainer.fit(Gan(), LOADER)
+    assert progress[-2] < progress[-1] == 1
+
+
+@real_nodes
+@pytest.mark.third_party
+@pytest.mark.parametrize("weights_only", [False, True])
+def test_lightning_saves_the_shared_weights_within_an_epoch(
+    weights_only: bool, ann: Site, tmp_path: Path
+) -> None:
+    from p2pnode.integrations.lightning import SwarmCallback
+
+    digests = {}
+
+    class Net(lightning_classifier()):
+        def on_train_batch_end(self, *others: Any) -> None:
+            assert ours.swarm is not None
+            if self.trainer.should_stop or ours.swarm.status().merges < 3:
+                return
+            digests["local"] = weights_digest(self.state_dict())
+            self.trainer.save_checkpoint(tmp_path / "now.ckpt", weights_only=weights_only)
+            self.trainer.should_stop = True
+
+    with training_peer(lightning_classifier()(), ann) as invitation:
+        ours = SwarmCallback(
+            invitation=invitation, data_dir=tmp_path / "n", steps=math.inf, config=ALONE
+        )
+        trainer = lightning_trainer(
+            max_time={"seconds": COME_S}, callbacks=[ours], enable_checkpointing=False
+        )
+        trainer.fit(Net(), LOADER)
+    saved = torch.load(tmp_path / "now.ckpt")["state_dict"]
+    assert weights_digest(saved) != digests["local"]
+
+
+@pytest.mark.third_party
+@pytest.mark.parametrize("is_language_model", [True, False])
+def test_training_loss_is_that_of_all_accumulated_batches(
+    is_language_model: bool, ann: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import transformers
+
+    from p2pnode.integrations.transformers import SwarmCallback
+
+    model: nn.Module = Classifier()
+    rows = ROWS
+    if is_language_model:
+        shape = {"vocab_size": 16, "n_positions": 8, "n_embd": 8, "n_layer": 1, "n_head": 1}
+        model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**shape))
+        rows = [{"input_ids": ids, "labels": ids} for ids in torch.randint(16, (128, 8))]
+    losses = []
+    step = Swarm.step
+
+    def recording_step(swarm: Swarm, loss: Tensor) -> None:
+        losses.append(float(loss))
+        step(swarm, loss)
+
+    monkeypatch.setattr(Swarm, "step", recording_step)
+    settings = training_arguments(
+        tmp_path, max_steps=3, gradient_accumulation_steps=6, logging_steps=1, save_strategy="no"
+    )
+    ours = SwarmCallback(data_dir=ann.directory, config=ALONE)
+    trainer = transformers.Trainer(model, settings, train_dataset=rows, callbacks=[ours])
+    trainer.train()
+    logged = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
+    assert losses == pytest.approx(logged, rel=1e-3)
