@@ -9,6 +9,7 @@ import inspect
 import pkgutil
 import re
 import textwrap
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from dataclasses import Field, dataclass, fields, is_dataclass
 from enum import Enum
@@ -215,8 +216,19 @@ class _Verbatim(str):
         return str(self)
 
 
+def written_signature(function: Any) -> inspect.Signature:
+    """Return a signature whose annotations are the text in the source."""
+    return inspect.signature(function, annotation_format=Format.STRING)
+
+
+def written_type(cls: type, name: str) -> str:
+    """Return the annotation of a field as it is written, in `cls` or in one of its bases."""
+    annotations = (get_annotations(each, format=Format.STRING) for each in cls.__mro__)
+    return next(each[name] for each in annotations if name in each)
+
+
 def _signature(name: str, function: Any) -> str:
-    signature = inspect.signature(function)
+    signature = written_signature(function)
     parameters = [
         item.replace(
             annotation=item.empty if item.annotation is item.empty else _Verbatim(item.annotation),
@@ -246,7 +258,9 @@ def _attributes(cls: type, *, with_types: bool) -> dict[str, str] | None:
         labels = {name: f"`{name}`" for name in cls.__members__}
     elif is_dataclass(cls):
         labels = {
-            spec.name: f"`{spec.name}` (`{spec.type}`)" if with_types else f"`{spec.name}`"
+            spec.name: f"`{spec.name}` (`{written_type(cls, spec.name)}`)"
+            if with_types
+            else f"`{spec.name}`"
             for spec in public_fields(cls)
         }
     else:

@@ -17,7 +17,7 @@ import typer
 from p2pnode.cli.commands import application
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.config import Config, config_key
-from tools.api_page import ENTRIES, public_fields
+from tools.api_page import ENTRIES, public_fields, written_signature, written_type
 
 # `__init__` depends on the entry.
 _INTERNAL_METHODS = ("__init__", "__post_init__", "__annotate_func__")
@@ -58,7 +58,7 @@ def python_api() -> Iterator[str]:
         if inspect.isclass(value):
             yield from _describe_class(path, value)
         elif isinstance(value, property):
-            yield f"{path}: {value.fget.__annotations__['return']}"
+            yield f"{path}: {written_signature(value.fget).return_annotation}"
         else:
             yield _describe_function(path, value)
 
@@ -74,11 +74,13 @@ def _describe_class(path: str, cls: type) -> Iterator[str]:
         documented = (cls.__doc__ or "").partition("Attributes:")[2]
         yield from (f"{path}.{name}" for name in sorted(set(assigned)) if f" {name}:" in documented)
     elif cls is not Config:
-        yield from sorted(f"{path}.{spec.name}: {spec.type}" for spec in public_fields(cls))
+        yield from sorted(
+            f"{path}.{spec.name}: {written_type(cls, spec.name)}" for spec in public_fields(cls)
+        )
 
 
 def _describe_function(path: str, function: Any) -> str:
-    signature = inspect.signature(function)
+    signature = written_signature(function)
     parameters = [item.replace(annotation=item.empty) for item in signature.parameters.values()]
     is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
     keyword = "async def" if is_async else "def"
@@ -88,7 +90,7 @@ def _describe_function(path: str, function: Any) -> str:
 def settings() -> Iterator[str]:
     for spec in sorted(fields(Config), key=lambda spec: spec.name):
         rules = spec.metadata
-        line = f"{config_key(spec.name)}: {spec.type} = {spec.default!r}"
+        line = f"{config_key(spec.name)}: {written_type(Config, spec.name)} = {spec.default!r}"
         if rules["low"] is not None:
             line += f", from {rules['low']} to {rules['high']}"
         if rules["choices"]:

@@ -1,5 +1,7 @@
 """Run a node beside synchronous code, on an event loop in a thread of its own."""
 
+from __future__ import annotations  # Or `inspect.signature` fails on the type-only imports.
+
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Coroutine

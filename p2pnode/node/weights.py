@@ -1,5 +1,7 @@
 """Weights, inputs and outputs as NumPy arrays, for the program that embeds a node."""
 
+from __future__ import annotations  # Or `inspect.signature` fails on the type-only imports.
+
 import asyncio
 from typing import TYPE_CHECKING, Any
 

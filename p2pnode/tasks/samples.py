@@ -5,6 +5,8 @@ may be larger than memory or augment on every access. An unreadable sample does 
 it is left out of its batch and recorded in `Samples.unreadable`.
 """
 
+from __future__ import annotations  # Or `inspect.signature` fails on the type-only imports.
+
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple

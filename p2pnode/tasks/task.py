@@ -3,6 +3,8 @@
 This module does not import torch, because an application that embeds a node imports it too.
 """
 
+from __future__ import annotations  # Or `inspect.signature` fails on the type-only imports.
+
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field

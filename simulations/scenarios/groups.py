@@ -5,7 +5,6 @@ Times are in virtual seconds, and 0 disables an optional feature.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
 from p2pnode.config.learning import OUTER_STEPS
 from p2pnode.config.privacy import EXAMPLE, Private
@@ -13,10 +12,8 @@ from p2pnode.config.swarm_mode import DEFAULT_MODE
 from p2pnode.protocols.encoding import AUTO, ENCODINGS
 from p2pnode.protocols.merging import RULES
 from p2pnode.protocols.modes import LEARNING_MODES
-from p2pnode.simulations.scenarios.keys import as_in_daemon, fraction, key, number, one_of
+from p2pnode.simulations.scenarios.keys import Code, as_in_daemon, fraction, key, number, one_of
 from p2pnode.tasks.partition import SPLITS
-
-Code = Any  # A built-in name, or else the user's own: an object, or its name as in `file.py:name`.
 
 DEFAULT_BASELINES = ("alone", "fedavg", "pooled")
 METHODS = {  # The classes in `baselines.methods`.

@@ -1,6 +1,6 @@
 """Define and validate the types and ranges of scenario keys."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import Field, field
 from typing import Annotated, Any
 
@@ -12,6 +12,8 @@ from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
 from p2pnode.protocols.registry import is_user_code
 
+# A built-in name, or else the user's own: an object, or its name as in `file.py:name`.
+type Code = Any
 Values = dict[str, Any]  # Keyed by scenario key.
 OFF_S_MIN = 2.0  # The shortest absence of a node: longer than a graceful shutdown takes.
 
@@ -19,14 +21,14 @@ OFF_S_MIN = 2.0  # The shortest absence of a node: longer than a graceful shutdo
 _PositiveInt = Annotated[int, msgspec.Meta(gt=0)]
 _PositiveFloat = Annotated[float, msgspec.Meta(gt=0, le=1e6)]
 # For each annotation in `Scenario`: the type to convert to, and its name in error messages.
-_TYPES: dict[str, tuple[Any, str]] = {
-    "tuple[int, ...]": (tuple[_PositiveInt, ...], "a list of positive integers"),
-    "tuple[float, ...]": (tuple[_PositiveFloat, ...], "a list of positive numbers"),
-    "Mapping[str, float]": (dict, "a table"),  # Whole numbers must stay integers.
-    "str": (str, "text"),
-    "int": (int, "a whole number"),
-    "float": (float, "a number"),
-    "bool": (bool, "true or false"),
+_TYPES: dict[Any, tuple[Any, str]] = {
+    tuple[int, ...]: (tuple[_PositiveInt, ...], "a list of positive integers"),
+    tuple[float, ...]: (tuple[_PositiveFloat, ...], "a list of positive numbers"),
+    Mapping[str, float]: (dict, "a table"),  # Whole numbers must stay integers.
+    str: (str, "text"),
+    int: (int, "a whole number"),
+    float: (float, "a number"),
+    bool: (bool, "true or false"),
 }
 
 
@@ -59,7 +61,7 @@ def one_of(choices: Iterable[str], doc: str, *, with_arguments: Iterable[str] = 
 
 def takes_code(key: Field[Any]) -> bool:
     """Return True if a key accepts the user's own code."""
-    return key.type == "Code"
+    return key.type is Code
 
 
 def convert(key: Field[Any], value: Any) -> Any:
@@ -68,7 +70,7 @@ def convert(key: Field[Any], value: Any) -> Any:
         return key.default if value is None else value
     if key.name == "private":
         return parse_private(value)
-    kind, description = _TYPES[str(key.type)]
+    kind, description = _TYPES[key.type]
     if key.name in ("steps", "baseline_lr_factors") and isinstance(value, int | float):
         value = [value]
     if isinstance(value, np.generic):  # msgspec rejects numpy's scalars.
