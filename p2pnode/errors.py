@@ -101,7 +101,7 @@ class ErrorCode(StrEnum):
     INSECURE_PERMISSIONS = "insecure-permissions"  # Other users can access a key or its directory.
     DAMAGED_FILE = "damaged-file"  # A key, checkpoint, ledger or privacy budget can't be read.
     NEWER_VERSION = "newer-version"  # An invitation or a file is from a newer p2pnode.
-    OLDER_VERSION = "older-version"  # A data directory is from an older p2pnode.
+    OLDER_VERSION = "older-version"  # A setting or a scenario key is from an older p2pnode.
     DISK_FAILURE = "disk-failure"  # The disk is full, read-only or broken.
 
     # Membership

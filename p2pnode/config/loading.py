@@ -8,7 +8,6 @@ import difflib
 import os
 import re
 import sys
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
@@ -17,14 +16,16 @@ from typing import Any, get_type_hints
 from p2pnode.config.config import CODE_KEYS, SETTINGS, Config, config_key, default_data_dir
 from p2pnode.config.invitation import find_invitations, find_targets
 from p2pnode.config.privacy import EXAMPLE, Private
+from p2pnode.config.retired import RETIRED_SETTINGS, check_not_retired
 from p2pnode.config.service_links import is_service_link
+from p2pnode.config.toml import parse_toml, read_toml
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.formats import CONFIG
 from p2pnode.paths import is_file
 
 ENV_PREFIX = "P2PNODE_"
 # Not config keys: the built-in tasks' data, the config file's path, and tracebacks in the CLI.
 ENV_OTHERS = frozenset({"P2PNODE_DATA", "P2PNODE_CONFIG", "P2PNODE_DEBUG"})
-FILE_BYTES_MAX = 1 << 20
 CONFIG_FILE = "config.toml"
 ENV_KEPT = frozenset({"P2PNODE_DATA", "P2PNODE_DEBUG"})  # Passed on to child processes.
 FIELDS = {config_key(name): name for name in SETTINGS}  # Key to field name.
@@ -105,9 +106,8 @@ def data_directory(
     directory: Any = given or environ.get(f"{ENV_PREFIX}DATA_DIR")
     named_file = file or environ.get("P2PNODE_CONFIG")
     if directory is None and named_file:
-        directory = _resolve_paths(Path(named_file), _read_toml(Path(named_file))[1]).get(
-            "data_dir"
-        )
+        _, document = read_toml(Path(named_file), CONFIG)
+        directory = _resolve_paths(Path(named_file), document).get("data_dir")
     return Config(data_dir=directory or default_data_dir(environ)).data_dir
 
 
@@ -132,6 +132,7 @@ def _field_name(key: str, source: str) -> str:
     """Return the name of the `Config` field for `key`, which was set in `source`."""
     if key in FIELDS:
         return FIELDS[key]
+    check_not_retired(key, RETIRED_SETTINGS, source)
     matches = difflib.get_close_matches(key, FIELDS, n=1, cutoff=0.5)
     hint = f"did you mean '{matches[0]}'?" if matches else f"the keys are {', '.join(FIELDS)}"
     raise ConfigError(
@@ -159,7 +160,7 @@ def _from_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _from_file(path: Path) -> dict[str, Any]:
-    text, document = _read_toml(path)
+    text, document = read_toml(path, CONFIG)
     values = {}
     for key, value in _flatten(document):
         values[_field_name(key, _locate(key, path, text))] = value
@@ -182,41 +183,6 @@ def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, 
             yield from _flatten(value, f"{prefix}{key}.")
         else:
             yield prefix + key, value
-
-
-def _read_toml(path: Path) -> tuple[str, dict[str, Any]]:
-    """Return a file's text and its parsed content."""
-    try:
-        if path.stat().st_size > FILE_BYTES_MAX:
-            raise ConfigError(
-                f"{path} is too large for a config file",
-                "name another file",
-                code=ErrorCode.UNREADABLE_FILE,
-                subject=str(path),
-            )
-        text = path.read_text(encoding="utf-8-sig")  # Windows writes a byte order mark.
-        return text, tomllib.loads(text)
-    except OSError as error:
-        raise ConfigError(
-            f"config file {path} can't be read ({error.strerror})",
-            "name another file",
-            code=ErrorCode.UNREADABLE_FILE,
-            subject=str(path),
-        ) from None
-    except UnicodeDecodeError:
-        raise ConfigError(
-            f"{path} isn't UTF-8 text",
-            "save it again with that encoding",
-            code=ErrorCode.UNREADABLE_FILE,
-            subject=str(path),
-        ) from None
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(
-            f"{path} is not TOML: {error}",
-            "put strings in 'quotes', and multiline strings in '''three'''",
-            code=ErrorCode.UNREADABLE_FILE,
-            subject=str(path),
-        ) from None
 
 
 def _resolve_paths(path: Path, values: dict[str, Any]) -> dict[str, Any]:
@@ -313,8 +279,8 @@ def parse(kind: Any, text: str, key: str = "") -> Any:
     if kind == Private | None:
         entries = text.strip().removeprefix("{").removesuffix("}")
         try:
-            return tomllib.loads(f"table = {{{entries}}}")["table"]
-        except tomllib.TOMLDecodeError:
+            return parse_toml(f"table = {{{entries}}}")["table"]
+        except ValueError:
             raise ValueError(f"which is not a table such as {EXAMPLE}") from None
     if kind == tuple[str, ...]:
         if key == "join" and find_invitations(text):

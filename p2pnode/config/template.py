@@ -7,6 +7,7 @@ from typing import Any
 
 from p2pnode.config.config import SETTINGS, Config, config_key
 from p2pnode.config.privacy import Private
+from p2pnode.formats import CONFIG, VERSION_KEY
 
 
 def toml_value(value: Any) -> str:
@@ -28,6 +29,9 @@ def render_config_file(config: Config) -> str:
     """Return a config file that describes every key. Keys at their default are commented out."""
     lines = [
         "# Configuration of a p2pnode daemon. P2PNODE_* variables and flags override this file.",
+        "",
+        "# The version of this file's format.",
+        f"{VERSION_KEY} = {CONFIG.version}",
         "",
     ]
     for spec in SETTINGS.values():

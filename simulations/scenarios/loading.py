@@ -1,6 +1,5 @@
 """Load scenarios from TOML files, and apply overrides from the command line."""
 
-import tomllib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
@@ -11,7 +10,10 @@ import networkx as nx
 
 from p2pnode.config.config import modes_using
 from p2pnode.config.learning import MERGING_MODES
+from p2pnode.config.retired import RETIRED_SCENARIO_KEYS, check_not_retired
+from p2pnode.config.toml import parse_toml, read_toml
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
+from p2pnode.formats import SCENARIO
 from p2pnode.paths import is_file
 from p2pnode.simulations.scenarios.groups import DETAILS, Merging, Scalars
 from p2pnode.simulations.scenarios.keys import Values, convert, takes_code
@@ -60,7 +62,8 @@ class ScenarioFile:
 def read_file(source: str, *, full_size: bool = False) -> ScenarioFile:
     """Read a TOML file, or the shipped scenario of this name. Raises `ConfigError`."""
     path = _find(source)
-    values = {"name": path.stem} | _read(path)
+    _, document = read_toml(path, SCENARIO)
+    values = {"name": path.stem} | document
     contacts = values.get("contacts")
     if isinstance(contacts, str) and is_file(path.parent / contacts):
         values["contacts"] = str(path.parent / contacts)
@@ -163,23 +166,6 @@ def _missing_for(key: str, scenario: Scenario) -> str:
     return ""
 
 
-def _read(path: Path) -> Values:
-    try:
-        return tomllib.loads(path.read_text("utf-8-sig"))  # Windows writes a byte order mark.
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(
-            f"cannot read the scenario {path}: {error}; expected a TOML file.",
-            code=ErrorCode.UNREADABLE_FILE,
-            subject=str(path),
-        ) from None
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(
-            f"the scenario {path} is not valid TOML: {error}.",
-            code=ErrorCode.UNREADABLE_FILE,
-            subject=str(path),
-        ) from None
-
-
 def build(values: Values) -> Scenario:
     """Create a scenario from plain values.
 
@@ -189,6 +175,7 @@ def build(values: Values) -> Scenario:
     definitions = {definition.name: definition for definition in fields(Scenario)}
     for key in values:
         if key not in definitions:
+            check_not_retired(key, RETIRED_SCENARIO_KEYS, "scenario")
             hint = did_you_mean(key, definitions) or f"; expected one of {', '.join(definitions)}"
             raise ConfigError(
                 f"unknown scenario key '{key}'{hint}.",
@@ -244,6 +231,6 @@ def parse_changes(changes: Iterable[str], seed: int | None = None) -> Values:
 def parse_value(text: str) -> Any:
     """Parse a TOML value. Any other text is a string."""
     try:
-        return tomllib.loads(f"value = {text}")["value"]
-    except tomllib.TOMLDecodeError:
+        return parse_toml(f"value = {text}")["value"]
+    except ValueError:
         return text.strip()

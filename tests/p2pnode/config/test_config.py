@@ -78,7 +78,7 @@ def test_environment_round_trips(values: dict[str, Any]) -> None:
 
 def test_rendered_file_documents_every_key() -> None:
     text = render_config_file(Config())
-    assert tomllib.loads(text) == {}, "defaults stay commented out"
+    assert tomllib.loads(text) == {"version": 1}, "defaults stay commented out"
     for f in fields(Config):
         if f.name != "data_dir":
             assert f"# {config_key(f.name)} = " in text
