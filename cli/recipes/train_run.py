@@ -141,7 +141,15 @@ def _check_choices(options: TrainOptions) -> Mapping[str, Any] | None:
     run = options.run.resumed
     if run is None or not exists(path := run.directory / CHOICES_FILE):
         return None
-    stored: dict[str, Any] = json.loads(path.read_bytes())
+    try:
+        stored = dict(json.loads(path.read_bytes()))
+    except ValueError, TypeError:
+        raise ConfigError(
+            f"{path}, which has the flags of the run, is damaged",
+            "remove it, and repeat the flags of the first start",
+            code=ErrorCode.DAMAGED_FILE,
+            subject=str(path),
+        ) from None
     for name, value in options.choices.items():
         if value and value != stored.get(name):
             raise ConfigError(

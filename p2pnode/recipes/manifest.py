@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode, first_line
+from p2pnode.formats import FIRST_VERSION, TABLE_MODEL, VERSION_KEY
 from p2pnode.storage.durable import write_atomically
 
 MANIFEST_FILE = "p2pnode-model.json"
@@ -12,7 +13,7 @@ MANIFEST_FILE = "p2pnode-model.json"
 
 def write_manifest(directory: Path, details: dict[str, Any]) -> None:
     """Atomically write the manifest."""
-    text = json.dumps(details, indent=2)
+    text = json.dumps({VERSION_KEY: TABLE_MODEL.version, **details}, indent=2)
     write_atomically(directory / MANIFEST_FILE, f"{text}\n".encode())
 
 
@@ -20,10 +21,12 @@ def read_manifest(directory: Path) -> dict[str, Any]:
     """Return the details that `write_manifest` saved.
 
     Raises:
-        ConfigError: The manifest is missing or damaged.
+        ConfigError: The manifest is missing, damaged, or from a newer p2pnode.
     """
     try:
-        return dict(json.loads((directory / MANIFEST_FILE).read_bytes()))
+        details = dict(json.loads((directory / MANIFEST_FILE).read_bytes()))
+        TABLE_MODEL.check(details.get(VERSION_KEY, FIRST_VERSION), directory / MANIFEST_FILE)
+        return details
     except (OSError, ValueError, TypeError, RecursionError) as error:
         raise ConfigError(
             f"{directory} has no usable {MANIFEST_FILE} ({first_line(error)})",

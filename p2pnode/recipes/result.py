@@ -12,6 +12,7 @@ from safetensors.torch import load, save
 from torch import nn
 
 from p2pnode.errors import ConfigError, ErrorCode, first_line
+from p2pnode.formats import VERSION_KEY, NewerVersionError
 from p2pnode.paths import exists
 from p2pnode.recipes.blend import Blend
 from p2pnode.recipes.description import ModelName, TableDescription, escape_markdown
@@ -24,6 +25,12 @@ BLEND_FILE = "local.safetensors"
 PREPROCESSING_FILE = "preprocessing.json"
 ONNX_FILE = "model.onnx"
 CARD_FILE = "README.md"
+# The manifest's key for the SHA-256 of each file that `predict` reads.
+_DIGEST_KEYS = {
+    WEIGHTS_FILE: "weights_sha256",
+    BLEND_FILE: "blend_sha256",
+    PREPROCESSING_FILE: "preprocessing_sha256",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +79,8 @@ def read_card(directory: Path) -> ModelCard | None:
         ]
         members = list(map(str, details["members"]))
         return ModelCard(members, int(details["steps"]), scores, str(details["digest"]))
+    except NewerVersionError:
+        raise
     except ConfigError, KeyError, TypeError, ValueError:
         return None
 
@@ -103,6 +112,10 @@ def write_result(
         files[BLEND_FILE] = _encode(blend)
     details = json.loads(json.dumps(asdict(card)), parse_constant=lambda _: None)
     details["blend"] = {} if blend is None else blend.shares()
+    details |= {
+        key: _digest(name, files[name]) for name, key in _DIGEST_KEYS.items() if name in files
+    }
+    read_card(out)  # It refuses to replace the model of a newer p2pnode.
     saved = out / WEIGHTS_FILE
     try:
         drops_blend = blend is None and exists(out / BLEND_FILE)
@@ -112,7 +125,7 @@ def write_result(
         (out / BLEND_FILE).unlink(missing_ok=True)  # It must not outlive its preprocessing.
         for name, content in files.items():
             write_atomically(out / name, content)
-        write_manifest(out, {**details, "weights_sha256": weights_digest})
+        write_manifest(out, details)
     except OSError as error:
         raise ConfigError(
             f"cannot write the model to {out}: {error.strerror}",
@@ -135,9 +148,9 @@ def read_result(directory: Path, *, shared: bool = False) -> tuple[TableDescript
     parts = () if shared else details.get("blend", ())
     name = BLEND_FILE if parts else WEIGHTS_FILE
     try:
-        preprocessing = json.loads((directory / PREPROCESSING_FILE).read_bytes())
+        preprocessing = json.loads(_read_verified(directory / PREPROCESSING_FILE, details))
         description = TableDescription.parse(preprocessing)
-        weights = load((directory / name).read_bytes())
+        weights = load(_read_verified(directory / name, details))
         model = _build_blend(description, parts) if parts else description.build_model()
     except (OSError, TypeError, ValueError, RecursionError, SafetensorError) as error:
         raise _no_model(directory, first_line(error)) from None
@@ -146,6 +159,22 @@ def read_result(directory: Path, *, shared: bool = False) -> tuple[TableDescript
     except RuntimeError, zlib.error:
         raise _no_model(directory, f"{name} doesn't fit {PREPROCESSING_FILE}") from None
     return description, model.eval()
+
+
+def _read_verified(path: Path, details: Mapping[str, object]) -> bytes:
+    """Return a file's content. Raises `OSError`, or `ValueError` if it is damaged."""
+    content = path.read_bytes()
+    key = _DIGEST_KEYS[path.name]
+    is_recorded = key in details or VERSION_KEY in details  # The first version has only one digest.
+    if is_recorded and details.get(key) != _digest(path.name, content):
+        raise ValueError(f"{path.name} is damaged: its SHA-256 differs from that in the manifest")
+    return content
+
+
+def _digest(name: str, content: bytes) -> str:
+    if name == PREPROCESSING_FILE:  # Git or an editor may change its line ends.
+        content = json.dumps(json.loads(content), sort_keys=True).encode()
+    return sha256(content).hexdigest()
 
 
 def _build_blend(description: TableDescription, names: Iterable[str]) -> Blend:
@@ -161,6 +190,7 @@ def _encode(model: nn.Module) -> bytes:
 def _no_model(directory: Path, reason: str) -> ConfigError:
     return ConfigError(
         f"{directory} has no usable model ({reason})",
+        "restore it, for example from another member or from its directory `previous`",
         "run `p2pnode train` again",
         code=ErrorCode.UNREADABLE_FILE,
         subject=str(directory),
