@@ -82,7 +82,18 @@ def node_directory(given: Path | None = None, file: Path | None = None) -> Path:
 
     If the user names none and the default directory has no node, this is the directory of the only
     training loop. Among several loops it never guesses; the command's error then lists them.
+
+    Raises:
+        NewerVersionError: A newer p2pnode has written a file in that directory.
     """
+    from p2pnode.storage.upgrade import check_versions  # Imports sqlite3, which `--help` must not.
+
+    directory = _find_node_directory(given, file)
+    check_versions(directory)
+    return directory
+
+
+def _find_node_directory(given: Path | None, file: Path | None) -> Path:
     directory = data_directory(given, file=file)
     is_named = given or file or any(map(os.environ.get, ("P2PNODE_DATA_DIR", "P2PNODE_CONFIG")))
     if is_named or os.path.exists(directory / KEY_FILE):

@@ -1,11 +1,8 @@
-"""Regenerate the golden frames and directions, and add the data directories of a new version."""
-
-import asyncio
+"""Regenerate the golden frames and directions."""
 
 from tests import golden
-from tests.golden import directions, directories
+from tests.golden import directions
 
 if __name__ == "__main__":
     golden.write()
     directions.write()
-    asyncio.run(directories.write())

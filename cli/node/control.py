@@ -20,7 +20,15 @@ from p2pnode.cli.render import Document, ExitStatus, Screen, counted, table
 from p2pnode.config.config import check_peer, command
 from p2pnode.config.invitation import USES, date
 from p2pnode.config.loading import load
-from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning, with_hints
+from p2pnode.errors import (
+    ConfigError,
+    ControlError,
+    DiskError,
+    ErrorCode,
+    NotRunning,
+    split_hints,
+    with_hints,
+)
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.monitoring.directories import latest_run_directory
 from p2pnode.protocols.core.status import LinkStatus
@@ -338,6 +346,11 @@ def finish(
     try:
         shown = 0
         while not answer["finished"]:
+            if failure := answer.get("storage_failure"):
+                raise DiskError(
+                    f"the final model is not saved yet: {split_hints(failure)[0]}",
+                    "free some space, and the waiting node will save it automatically",
+                )
             if (left := answer.get("merges_left", 0)) not in (0, shown) and not as_json:
                 shown = left
                 typer.echo(f"merging: at most {counted(left, 'merge')} left", err=True)
@@ -379,11 +392,11 @@ def stop(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = 
             )
         time.sleep(0.02)
     # Imports numpy, which other commands don't need.
-    from p2pnode.storage.checkpoints import DIRECTORY, list_checkpoints
+    from p2pnode.storage.checkpoints import list_checkpoints
 
     saved = not answer["saves"] or any(
         checkpoint.created >= requested_at
-        for checkpoint in list_checkpoints(latest_run_directory(directory) / DIRECTORY, [])
+        for checkpoint in list_checkpoints(latest_run_directory(directory))
     )
     message = "stopped"
     if not saved:

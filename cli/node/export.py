@@ -27,7 +27,7 @@ from p2pnode.storage.directory import (
     unusable_directory,
 )
 from p2pnode.storage.durable import replacing
-from p2pnode.storage.safetensors import checksum_tensors, read_header, rename
+from p2pnode.storage.safetensors import check_seal, checksum_tensors, read_header, rename
 
 if TYPE_CHECKING:
     from p2pnode.storage.runs import Run
@@ -65,6 +65,10 @@ def export(
         int | None,
         typer.Option("--dated", metavar="NUMBER", help="Export this dated model; see --list."),
     ] = None,
+    older: Annotated[
+        bool,
+        typer.Option("--older", help="If the last checkpoint is damaged, export the one before."),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Export a node's model as safetensors or as a PEFT adapter.
@@ -95,13 +99,15 @@ def export(
         request = {"do": "export", "path": str(path)}
         result = ask(directory, request, EXPORT_TIMEOUT_S)
     else:
-        result = _export_saved(partial(_copy_checkpoint, run.directory), run, path)
+        result = _export_saved(partial(_copy_checkpoint, run, accepts_older=older), run, path)
     result["run"] = run.label
 
     metadata = read_header(path).metadata
     facts, description = _describe_model(metadata)
     result |= facts
     state = "the finished run" if run.is_finished else "the run"
+    if older and "steps" in metadata:
+        description += f", after {int(metadata['steps']):,} steps"
     notes = [f"from {state} '{printable(run.label)}', this is {description}"]
     if members := json.loads(metadata.get("members", "[]")):
         result["members"] = members
@@ -210,10 +216,11 @@ def _show_dated_models(run: Run, screen: Screen) -> None:
 
 
 def _dated_model(run: Run, number: int) -> Path:
-    from p2pnode.storage.dated_models import list_models
+    """Return the file of a dated model, after verifying it."""
+    from p2pnode.storage.dated_models import model_path
 
-    paths = {model.number: model.path for model in list_models(run.directory)}
-    if number not in paths:
+    path = model_path(run.directory, number)
+    if not exists(path):
         raise ConfigError(
             f"the run '{printable(run.label)}' has no dated model {number}",
             "see `p2pnode export --list`",
@@ -221,7 +228,16 @@ def _dated_model(run: Run, number: int) -> Path:
             code=ErrorCode.UNKNOWN_NAME,
             subject=str(number),
         )
-    return paths[number]
+    try:
+        check_seal(path)
+    except (OSError, ValueError) as error:
+        raise ConfigError(
+            f"the dated model {path} is damaged ({error})",
+            "choose another from `p2pnode export --list`",
+            code=ErrorCode.DAMAGED_FILE,
+            subject=str(path),
+        ) from None
+    return path
 
 
 def _export_saved(copy: Callable[[Path], None], run: Run, path: Path) -> Document:
@@ -340,20 +356,30 @@ def _loading_instructions(path: Path, num_bytes: int, metadata: Mapping[str, str
     return [f"wrote {path}, {size(num_bytes)}; to use it:", *lines]
 
 
-def _copy_checkpoint(directory: Path, path: Path) -> None:
-    from p2pnode.storage import checkpoints  # Imports numpy, which other commands don't need.
+def _copy_checkpoint(run: Run, path: Path, *, accepts_older: bool) -> None:
+    # These import numpy, which other commands don't need.
+    from p2pnode.storage import checkpoints
+    from p2pnode.storage.runs import last_checkpoint
 
+    directory = run.directory
     try:
-        checkpoints.export(directory, path, keeps_adapter=True)
+        checkpoint = checkpoints.find_newest_intact(directory) if accepts_older else None
+        checkpoints.export(directory, checkpoint or last_checkpoint(run), path, keeps_adapter=True)
     except FileNotFoundError:
         raise NotRunning(
             f"no model was saved in {directory}", "resume that run", "choose another with --run"
         ) from None
-    except ValueError as error:
+    except (checkpoints.DamagedCheckpointError, ValueError) as error:
+        hints = ["export the model at another member", "see `p2pnode export --list`"]
+        if intact := checkpoints.find_newest_intact(directory):
+            hints.insert(1, f"pass --older for the checkpoint from step {intact.steps:,}")
+        if not run.is_finished:
+            hints.insert(0, "resume the run, which recovers the model from what is intact")
         raise ConfigError(
-            f"the model in {directory} can't be read ({error})",
-            "if you resume that run, it uses the previous checkpoint",
+            f"the last model of the run '{printable(run.label)}' is damaged or missing: {error}",
+            *hints,
             code=ErrorCode.DAMAGED_FILE,
+            subject=str(directory),
         ) from None
     except OSError as error:
         raise _unwritable(path, error) from None

@@ -16,7 +16,15 @@ from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.messages import FINISHED_RUNS_MAX, RUN_BYTES, RollbackOrder
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, NEW_RUN_HINT, load_seed
 from p2pnode.storage.metadata import has_adapter
-from p2pnode.storage.runs import Run, create_run, read_rollback, read_runs, save_rollback, save_run
+from p2pnode.storage.runs import (
+    Run,
+    create_run,
+    has_intact_weights,
+    read_rollback,
+    read_runs,
+    save_rollback,
+    save_run,
+)
 
 DATED_HINT = (
     "give the number of a dated model, or a file from the directory `models` of any member's run; "
@@ -41,6 +49,12 @@ def order_rollback(data_dir: Path, model: Path) -> Run:
             subject="rollback",
         )
     old = read_runs(data_dir)[-1]
+    if not has_intact_weights(old):
+        raise ConfigError(
+            f"{old.directory / INITIAL_WEIGHTS_FILE} is damaged",
+            "restart the node, which fetches that file from a member",
+            code=ErrorCode.DAMAGED_FILE,
+        )
     replaces = (*read_rollback(old).replaces, old.id)[-FINISHED_RUNS_MAX:]
     run_id = secrets.token_bytes(RUN_BYTES)
     new = create_run(data_dir, name=old.name, run_id=run_id, swarm_id=old.swarm_id)

@@ -262,7 +262,7 @@ def _starting_lines(status: NodeStatus) -> Iterator[str]:
 
 def run_rows(runs: Iterable[Run]) -> list[tuple[str, ...]]:
     """Return the cells of `RUN_COLUMNS` for each run."""
-    from p2pnode.storage.checkpoints import DIRECTORY, list_checkpoints  # Too slow for `--help`.
+    from p2pnode.storage.checkpoints import list_checkpoints  # Too slow for `--help`.
 
     rows: list[tuple[str, ...]] = []
     for run in runs:
@@ -271,7 +271,7 @@ def run_rows(runs: Iterable[Run]) -> list[tuple[str, ...]]:
         company = "together" if run.state == "shared" else "alone"
         steps = UNKNOWN
         saved_at = UNKNOWN
-        if checkpoints := list_checkpoints(run.directory / DIRECTORY, warnings=[]):
+        if checkpoints := list_checkpoints(run.directory):
             steps = f"{checkpoints[0].steps:,}"
             saved_at = time.strftime("%Y-%m-%d %H:%M", time.localtime(checkpoints[0].created))
         rows.append((printable(run.label), state, company, run.directory.name, steps, saved_at))

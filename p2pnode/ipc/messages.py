@@ -28,6 +28,7 @@ from p2pnode.protocols.api.jobs import (
     TrainModel,
 )
 from p2pnode.protocols.api.setup import Setup
+from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Trait
@@ -325,8 +326,19 @@ class RestoreSum(Request[RestoreResult]):
     discard_progress: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class RebuildSum(Request[SumSaved]):
+    """Write the model that `checkpoint` serves as a ledger checkpoint, with the vector `vector`.
+
+    The trainer's own sum doesn't change. The request may fail with ConfigError or DiskError.
+    """
+
+    checkpoint: Path
+    vector: tuple[PrefixHash, ...]
+
+
 # The requests of the modes with a ledger.
-EntryRequest = TakeSteps | Apply | Fingerprint | SaveSum | Inspect | Adopt | RestoreSum
+EntryRequest = TakeSteps | Apply | Fingerprint | SaveSum | Inspect | Adopt | RestoreSum | RebuildSum
 
 
 @dataclass(frozen=True, slots=True)
@@ -372,4 +384,5 @@ REQUESTS: tuple[type[Request[Any]], ...] = (
     Inspect,
     Adopt,
     RestoreSum,
+    RebuildSum,
 )

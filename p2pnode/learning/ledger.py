@@ -12,7 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pnode.ipc.messages import RestoreResult, RestoreSum
+from p2pnode.ipc.messages import RebuildSum, RestoreResult, RestoreSum
+from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.sum_file import SumFileError
 from p2pnode.learning.files.sum_store import SumStore
 from p2pnode.learning.host import Host
@@ -36,6 +37,7 @@ from p2pnode.protocols.encoding.streamed import copy_into
 from p2pnode.protocols.encoding.tensors import Model, blocks
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
+from p2pnode.protocols.spsa.sums import fits_int32
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, counts_of
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.protocols.wire.merkle import Digest
@@ -92,6 +94,8 @@ class LedgerLearner(Learner):
                 return self.store.save(vector, self.model.sums.narrow())
             case RestoreSum():
                 return self._restore_own(request)
+            case RebuildSum(checkpoint, vector):
+                return self.store.save(vector, self._sum_of(CheckpointFile(checkpoint)))
             case Inspect(digest):
                 return self._inspect_fetched(digest)
             case Adopt():
@@ -203,6 +207,17 @@ class LedgerLearner(Learner):
         else:
             self.restore(counts, values, dict(request.ends))
         return RestoreResult(description)
+
+    def _sum_of(self, checkpoint: CheckpointFile) -> Tensor:
+        """Return the sum that comes closest to the model that a checkpoint serves."""
+        initial = self.scorer.initial_weights()
+        parts = []
+        for name, shape in self.model.shapes.items():
+            served = checkpoint.served(name).read(0, shape.numel()).double()
+            change = served - initial[name].flatten().cpu().double()
+            parts.append(change.div_(self.model.unit).round_().long())
+        values = torch.cat(parts)
+        return values.int() if fits_int32(values) else values
 
     def _inspect_fetched(self, digest: Digest) -> Inspected:
         try:

@@ -9,6 +9,8 @@ appears in the status and never stops it. It stops by itself only at the end of 
 its first update if its setup is refused.
 """
 
+from __future__ import annotations  # Or `inspect.signature` fails on the type-only imports.
+
 import asyncio
 import logging
 import math
@@ -74,7 +76,6 @@ from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.alerts import Alert, AlertLog
 from p2pnode.status.node import NodeReport, NodeState, NodeStatus
-from p2pnode.storage import checkpoints
 from p2pnode.storage.directory import NEW_RUN_HINT
 from p2pnode.storage.exports import check_suffix
 from p2pnode.storage.runs import RunState
@@ -812,7 +813,7 @@ class Node:
             await self._running.jobs.save(Path(path))
             return
         try:
-            await asyncio.to_thread(checkpoints.export, parts.run.directory, Path(path))
+            await asyncio.to_thread(parts.run.export, path)
         except (OSError, ValueError) as error:
             raise ConfigError(
                 f"the model can't be written to {path} ({error})",

@@ -11,6 +11,7 @@ from p2pnode.errors import ConfigError, ControlError, ErrorCode, redact, with_hi
 from p2pnode.ipc.errors import TrainerError, last_line
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.protocols.gossip.mode import GossipStatus
+from p2pnode.status.alerts import AlertCode
 from p2pnode.status.node import NodeState, NodeStatus
 from p2pnode.status.progress import describe_distance
 from p2pnode.status.serialization import to_json
@@ -100,9 +101,12 @@ async def handle_request(
             return {"was_needed": node.accept_change()}
         case {"do": "finish"}:
             is_finished = node.finish(force=request.get("force") is True)
-            members = node.status().members
-            absent = [each.name for each in members if each.is_absent or each.has_left]
+            status = node.status()
+            absent = [each.name for each in status.members if each.is_absent or each.has_left]
             answer: dict[str, Any] = {"finished": is_finished, "absent": absent}
+            for alert in status.alerts:
+                if alert.code is AlertCode.STORAGE_FAILING and not is_finished:
+                    answer["storage_failure"] = alert.message
             if node.config.mode_spec.exchanges_models:
                 gossip = node.gossip
                 answer["merges_left"] = gossip.merges_left

@@ -3,15 +3,15 @@
 import asyncio
 import logging
 import math
-import sqlite3
 import time
 from collections.abc import Awaitable, Callable
 
 from p2pnode.config.config import Config
-from p2pnode.errors import ErrorCode, P2PNodeError, with_hints
+from p2pnode.errors import DiskError, ErrorCode, P2PNodeError, with_hints
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.jobs.job_queue import JobQueue
+from p2pnode.node.persistence.disk_writer import DISK_ERRORS, RETRY_S_MIN
 from p2pnode.node.startup.run_entry import RunEntry
 from p2pnode.notices import printable
 from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace
@@ -30,6 +30,7 @@ log = logging.getLogger(__name__)
 
 APPLY_POLL_S = 0.01
 APPLY_STALL_S_MAX = 30.0  # One job takes seconds if the model is large.
+FINAL_RETRY_S_MAX = 4.0  # A person who has freed space is waiting for the final model.
 
 
 class RunFollower:
@@ -61,12 +62,14 @@ class RunFollower:
     async def save_final_model(self, checkpoint: Callable[[], Awaitable[None]]) -> None:
         """Log the result of a task's run that is over, and save its model with `checkpoint`.
 
+        This waits for as long as the disk is full.
+
         Raises:
             P2PNodeError: The model could not be saved.
         """
         try:
             await self._save_final_model(checkpoint)
-        except (P2PNodeError, OSError, sqlite3.Error) as error:
+        except P2PNodeError as error:
             raise P2PNodeError(
                 f"the run has ended, but its final model could not be saved: {error}",
                 "start again once that is fixed",
@@ -95,8 +98,20 @@ class RunFollower:
             distance = (core.of(GossipStatus) or GossipStatus()).distance
             level = logging.WARNING if distance == math.inf else logging.INFO
             log.log(level, "%s", describe_distance(distance))
-        await checkpoint()
+        await self._retry_until_saved(checkpoint)
         await self._entry.finish(self._jobs.ledger_jobs.steps, members)
+
+    async def _retry_until_saved(self, checkpoint: Callable[[], Awaitable[None]]) -> None:
+        """Only this process may have the final model, so a full disk must not end it."""
+        wait_s = RETRY_S_MIN
+        while True:
+            try:
+                return await checkpoint()
+            except (DiskError, *DISK_ERRORS) as error:
+                if wait_s == RETRY_S_MIN:
+                    log.error("waiting until the final model can be saved: %s", error)
+            await asyncio.sleep(wait_s)
+            wait_s = min(2 * wait_s, FINAL_RETRY_S_MAX)
 
 
 async def until_applied(driver: CoreDriver) -> bool:

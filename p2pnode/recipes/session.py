@@ -14,10 +14,11 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
+from p2pnode.learning.files.packing import tensor_entries
 from p2pnode.loop.swarm import Swarm
 from p2pnode.recipes.examples import Examples
 from p2pnode.recipes.optimization import TRAINING_ROUNDS, Optimization, filled_up, mean_loss
-from p2pnode.storage.durable import write_atomically
+from p2pnode.storage.safetensors import SEAL, check_seal, write_tensors
 
 if TYPE_CHECKING:  # It needs the extra `train`.
     from p2pnode.recipes.description import TableDescription
@@ -125,13 +126,14 @@ class SupervisedSession:
         if best is None or roster != best.roster or scored.loss < best.loss:
             self._best = scored
             score = torch.tensor([scored.loss, roster], dtype=torch.float64)
-            write_atomically(self._best_path, safetensors.torch.save(weights | {_SCORE_KEY: score}))
+            write_tensors(self._best_path, tensor_entries(weights | {_SCORE_KEY: score}), SEAL)
         return scored
 
     def _read_best(self) -> _Scored | None:
         try:
+            check_seal(self._best_path)
             weights = safetensors.torch.load_file(self._best_path)
-        except OSError, safetensors.SafetensorError:
+        except OSError, ValueError, safetensors.SafetensorError:
             return None
         loss, roster = weights.pop(_SCORE_KEY).tolist()
         return _Scored(weights=weights, loss=loss, roster=roster)

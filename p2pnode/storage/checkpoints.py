@@ -5,19 +5,21 @@ size and SHA-256 has been committed next to it. Until then, the previous checkpo
 that doesn't match its note is never used and never deleted: it is quarantined.
 """
 
-import json
+import errno
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, fields, replace
 from hashlib import file_digest
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.formats import CHECKPOINT
 from p2pnode.paths import exists, list_directory
-from p2pnode.storage import durable
-from p2pnode.storage.checksums import add_checksum, remove_checksum
+from p2pnode.storage import documents, durable
 from p2pnode.storage.exports import PARTIAL_KEY, SAVED_AT_KEY, SERVED_MODEL_KEY, WRAPPED_KEY
 from p2pnode.storage.metadata import has_adapter
 from p2pnode.storage.safetensors import extract, read_header
+from p2pnode.storage.upgrade import KEPT_SUFFIX
 
 DIRECTORY = "checkpoints"
 KEPT = 2  # The second is the fallback if the newest is damaged.
@@ -33,6 +35,19 @@ _EXPORTED_METADATA = (
     SERVED_MODEL_KEY,
 )
 _DIGITS = 8
+_FORM_KEY = "form"
+_FORM = "p2pnode checkpoint "  # The version follows.
+FORM_METADATA = {_FORM_KEY: f"{_FORM}{CHECKPOINT.version}"}
+
+
+class DamagedCheckpointError(OSError):
+    """A run's last checkpoint can't be used, although an older one may be intact."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(errno.EBADMSG, message)
+
+    def __str__(self) -> str:
+        return str(self.strerror)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,8 +141,7 @@ class Checkpoints:
             "sha256": checkpoint.sha256.hex(),
             "memory": checkpoint.memory.hex(),
         }
-        path = self._note_path(checkpoint.number)
-        durable.write_atomically(path, add_checksum(DIRECTORY, json.dumps(note)))
+        documents.CHECKPOINT_NOTE.write(self._note_path(checkpoint.number), note)
 
     def keep_only_newest(self) -> None:
         """Remove the fallback, because no further checkpoint will be written. Raises `OSError`."""
@@ -144,34 +158,36 @@ class Checkpoints:
 
     def _newest_intact(self) -> Checkpoint | None:
         """Return the newest intact checkpoint, and quarantine damaged ones on the way."""
-        for checkpoint in list_checkpoints(self.directory, self._warnings):
-            number = checkpoint.number
-            path = self.path(checkpoint.number)
-            damage = _find_damage(path, checkpoint)
-            if damage is None:
-                return checkpoint
-            warning = (
-                f"checkpoint {number} (after {checkpoint.steps:,} steps) is unreadable: {damage}"
-            )
-            if exists(path):
-                quarantined = durable.quarantine_path(path)
-                durable.rename(path, quarantined)
-                warning += f"; it was quarantined as {quarantined.name}"
-            self._warnings.append(warning)
-            self._num_damaged += 1
-            with suppress(OSError):
-                durable.unlink(self._note_path(number))
+        for number in _committed_numbers(self.directory):
+            try:
+                return _verify(self.directory, number)
+            except DamagedCheckpointError as error:
+                self._warnings.append(f"{error}{self._quarantine(number)}")
+                self._num_damaged += 1
         return None
+
+    def _quarantine(self, number: int) -> str:
+        """Set a checkpoint aside, and return a clause that says where its model is."""
+        clause = ""
+        if exists(path := self.path(number)):
+            quarantined = durable.quarantine_path(path)
+            durable.rename(path, quarantined)
+            clause = f"; it was quarantined as {quarantined.name}"
+        note = self._note_path(number)
+        with suppress(OSError):
+            durable.rename(note, durable.quarantine_path(note))
+        return clause
 
     def _remove_old(self, kept: int = KEPT) -> None:
         """Remove the files of old checkpoints and of those that were never committed."""
-        numbers = sorted(map(_number, list_directory(self.directory, f"*{_NOTE}")))[-kept:]
+        numbers = _committed_numbers(self.directory)[:kept]
         numbers += [self.newest.number] if self.newest else []
         keep = {
             path.name for number in numbers for path in (self.path(number), self._note_path(number))
         }
         for path in self.directory.iterdir():
-            if path.name not in keep and ".unreadable-" not in path.name:
+            is_set_aside = durable.is_quarantined(path) or path.suffix == KEPT_SUFFIX
+            if path.name not in keep and not is_set_aside:
                 durable.unlink(path)
 
 
@@ -179,33 +195,96 @@ def _model_path(directory: Path, number: int) -> Path:
     return directory / f"{number:0{_DIGITS}d}{_SUFFIX}"
 
 
-def list_checkpoints(directory: Path, warnings: list[str]) -> list[Checkpoint]:
-    """Read the notes in a `checkpoints` directory, newest first. This needs no lock."""
+def _committed_numbers(directory: Path) -> list[int]:
+    """Return the numbers of the checkpoints that have a note, newest first."""
+    return sorted(map(_number, list_directory(directory, f"*{_NOTE}")), reverse=True)
+
+
+def _read_note(directory: Path, number: int) -> Checkpoint:
+    """Raises `DamagedCheckpointError`, or `NewerVersionError`."""
+    path = _model_path(directory, number).with_suffix(_NOTE)
+    try:
+        note = documents.CHECKPOINT_NOTE.read(path)
+        note |= {name: bytes.fromhex(note[name]) for name in ("sha256", "memory")}
+        return Checkpoint(**{field.name: note[field.name] for field in fields(Checkpoint)})
+    except (OSError, ValueError, TypeError, KeyError) as error:
+        message = f"the checkpoint record {path.name} is damaged ({error})"
+        raise DamagedCheckpointError(message) from None
+
+
+def _verify(directory: Path, number: int) -> Checkpoint:
+    """Return a checkpoint whose file matches its note. Raises as `_read_note` does."""
+    checkpoint = _read_note(directory, number)
+    if damage := _find_damage(_model_path(directory, number), checkpoint):
+        name = f"checkpoint {number} (after {checkpoint.steps:,} steps)"
+        raise DamagedCheckpointError(f"{name} is unreadable: {damage}")
+    return checkpoint
+
+
+def list_checkpoints(run_directory: Path) -> list[Checkpoint]:
+    """Return a run's readable notes, newest first. This needs no lock, and verifies no model."""
+    directory = run_directory / DIRECTORY
     checkpoints = []
-    for path in list_directory(directory, f"*{_NOTE}"):
-        try:
-            note = json.loads(remove_checksum(DIRECTORY, path.read_bytes()))
-            sha256 = bytes.fromhex(note.pop("sha256"))
-            memory = bytes.fromhex(note.pop("memory"))
-            checkpoints.append(Checkpoint(sha256=sha256, memory=memory, **note))
-        except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
-            warnings.append(
-                f"the checkpoint record {path.name} is damaged ({error}); skipping that checkpoint"
-            )
-    return sorted(checkpoints, key=lambda checkpoint: -checkpoint.number)
+    for number in _committed_numbers(directory):
+        with suppress(DamagedCheckpointError):
+            checkpoints.append(_read_note(directory, number))
+    return checkpoints
 
 
-def export(directory: Path, out: Path, *, keeps_adapter: bool = False) -> int:
-    """Write the model that a node served at its last checkpoint, and return its size in bytes.
+def find_last(run_directory: Path) -> Checkpoint:
+    """Return the checkpoint that a run has committed last, after verifying it.
+
+    Raises:
+        DamagedCheckpointError: It is damaged, or a start has quarantined it.
+        FileNotFoundError: The run has never had a checkpoint.
+    """
+    directory = run_directory / DIRECTORY
+    last = max(_committed_numbers(directory), default=0)
+    for path in filter(durable.is_quarantined, list_directory(directory)):
+        if _number(path) > last:
+            raise DamagedCheckpointError(f"checkpoint {_number(path)} is damaged and quarantined")
+    if not last:
+        raise FileNotFoundError(f"{run_directory} has no checkpoint")
+    return _verify(directory, last)
+
+
+def find_newest_intact(run_directory: Path) -> Checkpoint | None:
+    """Return a run's newest checkpoint that is not damaged, if any. This changes no file."""
+    directory = run_directory / DIRECTORY
+    for number in _committed_numbers(directory):
+        with suppress(DamagedCheckpointError):
+            return _verify(directory, number)
+    return None
+
+
+def checkpoint_path(run_directory: Path, checkpoint: Checkpoint) -> Path:
+    """Return the path of a checkpoint's model file."""
+    return _model_path(run_directory / DIRECTORY, checkpoint.number)
+
+
+def check_form(metadata: Mapping[str, str], path: Path) -> None:
+    """Raise `ValueError` unless this is the metadata of a checkpoint, or `NewerVersionError`."""
+    form = metadata.get(_FORM_KEY, "")
+    version = form.removeprefix(_FORM)
+    if not (form.startswith(_FORM) and version.isdecimal()):
+        raise ValueError("it is not a checkpoint")
+    CHECKPOINT.check(int(version), path)
+
+
+def export(
+    directory: Path, checkpoint: Checkpoint, out: Path, *, keeps_adapter: bool = False
+) -> int:
+    """Write the model that a node served at a checkpoint, and return its size in bytes.
 
     Args:
         directory: The run's directory.
+        checkpoint: A verified checkpoint of that run.
         out: The file to write.
         keeps_adapter: True if the caller merges the run's `SubspaceAdapter`, which needs torch.
 
     Raises:
-        ConfigError: The run has an adapter that the caller doesn't merge.
-        FileNotFoundError: There is no intact checkpoint.
+        ConfigError: The run has an adapter that the caller doesn't merge, or the file is newer
+            than this p2pnode.
         ValueError: The checkpoint contains no model.
         OSError: `out` can't be written.
     """
@@ -215,21 +294,18 @@ def export(directory: Path, out: Path, *, keeps_adapter: bool = False) -> int:
             "stop the node, and run `p2pnode export`",
             code=ErrorCode.MISPLACED_CALL,
         )
-    for checkpoint in list_checkpoints(directory / DIRECTORY, []):
-        path = _model_path(directory / DIRECTORY, checkpoint.number)
-        if _find_damage(path, checkpoint) is not None:
-            continue
-        metadata = {
-            "sequence": str(checkpoint.sequence),
-            "age": str(checkpoint.age),
-            "steps": str(checkpoint.steps),
-            "schema": checkpoint.schema,
-            SAVED_AT_KEY: repr(checkpoint.created),
-        }
-        saved = read_header(path).metadata
-        metadata |= {key: saved[key] for key in _EXPORTED_METADATA if key in saved}
-        return extract(path, ("merged.", "model."), out, metadata)
-    raise FileNotFoundError(f"{directory} has no readable checkpoint")
+    path = checkpoint_path(directory, checkpoint)
+    saved = read_header(path).metadata
+    check_form(saved, path)
+    metadata = {
+        "sequence": str(checkpoint.sequence),
+        "age": str(checkpoint.age),
+        "steps": str(checkpoint.steps),
+        "schema": checkpoint.schema,
+        SAVED_AT_KEY: repr(checkpoint.created),
+    }
+    metadata |= {key: saved[key] for key in _EXPORTED_METADATA if key in saved}
+    return extract(path, ("merged.", "model."), out, metadata)
 
 
 def _number(path: Path) -> int:

@@ -1,16 +1,20 @@
 """Open the SQLite databases of a node and of a run, and recover from damage to them.
 
 A damaged database never keeps a node from starting. It is quarantined and replaced by an empty one.
-Peers send the ledger and their addresses again, and membership records are salvaged if they are
-readable. Even if they are not, a banned peer stays out: it lacks the swarm's newest key, and keys
-are stored in `swarm.key`.
+Membership records and ledger entries are salvaged if they are readable, and peers send the rest
+again. A banned peer stays out in any case: it lacks the newest key, which is in `swarm.key`.
 
 Every commit is durable when it returns (write-ahead log, `synchronous=FULL`). All calls block.
+
+A database is opened exclusively. Its log then needs no shared memory, which a network file system
+can't provide. Where there are no locks either, only the data directory's `Lock` protects it.
 
 Source: the SQLite documentation on WAL, on `quick_check` and on how databases get corrupted. In
 particular, a log must only ever be paired with the database that it belongs to.
 """
 
+import fcntl
+import os
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
@@ -18,12 +22,12 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.formats import DATA_DIRECTORY
 from p2pnode.paths import exists
 from p2pnode.storage import durable
 
 STATE_FILE = "state.db"
 LEDGER_FILE = "ledger.db"  # In a run's directory.
-STATE_VERSION = 3  # Of the whole data directory; see tests/golden/directories.py.
 BUSY_S_MAX = 5.0  # In case a user has the database open in another tool.
 # The version is added to this, so that a flipped bit isn't mistaken for another version.
 _APPLICATION_ID = 0x70327000
@@ -56,8 +60,8 @@ _LEDGER_TABLES: Mapping[str, str] = {
     ),
 }
 TABLES = {STATE_FILE: _STATE_TABLES, LEDGER_FILE: _LEDGER_TABLES}
-# Peers can't resend all of these.
-SALVAGED_TABLES = ("records", "notes")
+# A member may have no peer that can resend these. Records and batches are verified when loaded.
+SALVAGED_TABLES = ("records", "notes", "batches")
 # Errors caused by the disk or by another process. They don't mean that the file is damaged.
 _TRANSIENT_ERRORS = {
     sqlite3.SQLITE_BUSY,
@@ -92,10 +96,10 @@ def rows(
 
 
 def open_database(path: Path, warnings: list[str]) -> sqlite3.Connection:
-    """Open or create a `STATE_FILE` or a `LEDGER_FILE`. Damage is reported through `warnings`.
+    """Open, create or upgrade a `STATE_FILE` or a `LEDGER_FILE`, and add damage to `warnings`.
 
     Raises:
-        ConfigError: The file can't be opened, or another version wrote it.
+        ConfigError: The file can't be opened, or a newer p2pnode has written it.
     """
     tables = TABLES[path.name]
     try:
@@ -113,16 +117,49 @@ def open_database(path: Path, warnings: list[str]) -> sqlite3.Connection:
         ) from None
 
 
+def read_version(path: Path) -> int:
+    """Return a database's version, or 0 if it is missing or damaged. It may be in use."""
+    uri = f"{path.absolute().as_uri()}?mode=ro&immutable=1"
+    with suppress(sqlite3.Error, UnicodeDecodeError), closing(sqlite3.connect(uri, uri=True)) as db:
+        return _version_of(db)
+    return 0
+
+
+def _version_of(db: sqlite3.Connection) -> int:
+    version: int = db.execute("PRAGMA user_version").fetchone()[0]
+    application = db.execute("PRAGMA application_id").fetchone()[0]
+    return version if application == _APPLICATION_ID + version else 0
+
+
+def _open_exclusively(path: Path) -> sqlite3.Connection:
+    uri = path.absolute().as_uri() + ("" if _has_locks(path) else "?vfs=unix-none")
+    db = sqlite3.connect(uri, uri=True, timeout=BUSY_S_MAX, check_same_thread=False)
+    db.execute("PRAGMA locking_mode = EXCLUSIVE")
+    return db
+
+
+def _has_locks(path: Path) -> bool:
+    """Return False if the file system refuses the locks that SQLite takes. Creates the file."""
+    fd = durable.open_file(path, os.O_RDWR | os.O_CREAT)
+    try:
+        fcntl.lockf(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError | PermissionError)  # Another process has one.
+    finally:
+        os.close(fd)
+    return True
+
+
 def _connect(path: Path, tables: Mapping[str, str]) -> sqlite3.Connection:
     """Open the database, or raise `DamagedError`."""
-    db = sqlite3.connect(path, timeout=BUSY_S_MAX, check_same_thread=False)
+    db = _open_exclusively(path)
     try:
         with suppress(OSError):  # Without permissions on files, the directory protects it.
             path.chmod(durable.FILE_MODE)
-        _initialize_or_check(db, path, tables)
-        db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = FULL")
         db.execute("PRAGMA fullfsync = ON")  # For macOS.
+        _initialize_or_check(db, path, tables)
+        db.execute("PRAGMA journal_mode = WAL")
         # Some builds overwrite deleted pages with zeros, which would double the ledger's writes.
         db.execute("PRAGMA secure_delete = FAST")
     except BaseException as error:
@@ -142,36 +179,28 @@ def _indicates_damage(error: BaseException) -> bool:
 
 def _initialize_or_check(db: sqlite3.Connection, path: Path, tables: Mapping[str, str]) -> None:
     """Create the tables of a new database, or check the integrity of an existing one."""
-    version, application = (
-        db.execute(f"PRAGMA {name}").fetchone()[0] for name in ("user_version", "application_id")
-    )
+    version = _version_of(db)
+    DATA_DIRECTORY.check(version, path)
     schema = dict(db.execute("SELECT name, sql FROM sqlite_master WHERE type = 'table'").fetchall())
     expected = {
         table: f"CREATE TABLE {table} ({columns}) STRICT" for table, columns in tables.items()
     }
-    if not (version or application or schema):
-        db.executescript(
-            f"BEGIN; {'; '.join(expected.values())}; PRAGMA user_version = {STATE_VERSION}; "
-            f"PRAGMA application_id = {_APPLICATION_ID + STATE_VERSION}; COMMIT"
-        )
-    elif version != STATE_VERSION and application == _APPLICATION_ID + version:
-        raise _other_version(path, version)
+    if not (version or schema):
+        _commit_version(db, *expected.values())
     elif schema != expected:
         raise DamagedError("it has unexpected tables")
     elif (damage := db.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
         raise DamagedError(str(damage).replace("\n", " "))
+    elif version < DATA_DIRECTORY.version:  # All versions so far have the same tables.
+        _commit_version(db)
 
 
-def _other_version(path: Path, version: int) -> ConfigError:
-    is_newer = version > STATE_VERSION
-    return ConfigError(
-        f"{path} was written by {'a newer' if is_newer else 'an older'} p2pnode, in version "
-        f"{version} of the format, but this one reads version {STATE_VERSION}",
-        "to go on with that data directory, or to export its model, install that p2pnode",
-        "to start over, choose another data directory",
-        code=ErrorCode.NEWER_VERSION if is_newer else ErrorCode.OLDER_VERSION,
-        subject=str(path),
-    )
+def _commit_version(db: sqlite3.Connection, *statements: str) -> None:
+    """Run `statements`, and mark the database as current, in one transaction."""
+    version = DATA_DIRECTORY.version
+    marks = f"PRAGMA user_version = {version}; PRAGMA application_id = {_APPLICATION_ID + version}"
+    db.executescript("; ".join(["BEGIN", *statements, marks, "COMMIT"]))
+    db.execute("PRAGMA wal_checkpoint")  # `read_version` doesn't see the log.
 
 
 def _replace(path: Path, damage: str) -> str:
@@ -203,10 +232,7 @@ def _replace(path: Path, damage: str) -> str:
     durable.rename(new, path)
     durable.sync_directory(path.parent)
     losses = f" (partly lost: {', '.join(lost)})" if lost else ""
-    return (
-        f"{path.name} was damaged ({damage}) and quarantined as {quarantined.name}{losses}; peers "
-        "will resend its content"
-    )
+    return f"{path.name} was damaged ({damage}) and quarantined as {quarantined.name}{losses}"
 
 
 def _with_suffix(path: Path, suffix: str) -> Path:
@@ -216,7 +242,7 @@ def _with_suffix(path: Path, suffix: str) -> Path:
 def _readable_rows(path: Path, table: str, lost: list[str]) -> Iterator[Row]:
     """Yield a table's rows up to the first damage. If there is any, add the table to `lost`."""
     try:
-        with closing(sqlite3.connect(path, timeout=BUSY_S_MAX)) as db:
+        with closing(_open_exclusively(path)) as db:
             yield from db.execute(f"SELECT * FROM {table}")  # noqa: S608 - a table of ours
     except sqlite3.Error, OverflowError, MemoryError:
         lost.append(table)

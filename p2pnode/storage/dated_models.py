@@ -14,7 +14,7 @@ from pathlib import Path
 from p2pnode.paths import exists, list_directory
 from p2pnode.storage import durable
 from p2pnode.storage.exports import SAVED_AT_KEY
-from p2pnode.storage.safetensors import read_header
+from p2pnode.storage.safetensors import SEAL, check_seal, read_header
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ class DatedModel:
 
 
 def list_models(run_directory: Path) -> list[DatedModel]:
-    """Return a run's readable dated models, oldest first."""
+    """Return a run's dated models, oldest first. Only their headers are read."""
     models = []
     for path in list_directory(run_directory / DIRECTORY, _PATTERN):
         try:
@@ -65,6 +65,8 @@ def list_models(run_directory: Path) -> list[DatedModel]:
 
 def _read(path: Path) -> DatedModel:
     metadata = read_header(path).metadata
+    if metadata.get("occasion") not in Occasion.__members__:
+        check_seal(path)  # It tells damage from a newer version.
     return DatedModel(
         number=int(path.stem),
         path=path,
@@ -77,7 +79,11 @@ def _read(path: Path) -> DatedModel:
 
 def metadata_for(occasion: Occasion, *, saved_at: float, test_loss: str) -> dict[str, str]:
     """Return the metadata that a dated model's file must have."""
-    return {"occasion": occasion.name, SAVED_AT_KEY: repr(saved_at), "test_loss": test_loss}
+    return {"occasion": occasion.name, SAVED_AT_KEY: repr(saved_at), "test_loss": test_loss, **SEAL}
+
+
+def model_path(run_directory: Path, number: int) -> Path:
+    return run_directory / DIRECTORY / f"{number}.safetensors"
 
 
 def next_path(run_directory: Path) -> Path:
@@ -85,8 +91,8 @@ def next_path(run_directory: Path) -> Path:
     directory = run_directory / DIRECTORY
     if not exists(directory):
         durable.create_directory(directory)
-    number = 1 + max((model.number for model in list_models(run_directory)), default=0)
-    return directory / f"{number}.safetensors"
+    names = (path.stem for path in list_directory(directory, _PATTERN))  # Damaged ones too.
+    return model_path(run_directory, 1 + max(map(int, filter(str.isdecimal, names)), default=0))
 
 
 def thin_out(models: Sequence[DatedModel], bytes_max: int) -> list[DatedModel]:

@@ -11,7 +11,7 @@ directory is synced. See Pillai et al., "All File Systems Are Not Created Equal"
 import fcntl
 import os
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -19,8 +19,9 @@ from p2pnode.paths import exists
 
 FILE_MODE = 0o600
 DIRECTORY_MODE = 0o700
-# A disk with less free space counts as full. Opening a database alone takes 64 KiB.
+# A disk with less free space counts as full.
 ROOM_BYTES_MIN = 1 << 20
+_QUARANTINE_MARK = ".unreadable-"
 
 Buffer = bytes | bytearray | memoryview
 
@@ -95,10 +96,16 @@ def temporary_path(target: Path) -> Path:
     return target.with_name(f".{target.name}.tmp")
 
 
-def write_atomically(target: Path, pieces: Buffer | Iterable[Buffer]) -> None:
+def write_atomically(
+    target: Path,
+    pieces: Buffer | Iterable[Buffer],
+    *,
+    final_head: Callable[[], Buffer] | None = None,
+) -> None:
     """Write `pieces` to `target` in order. On any error, `target` is unchanged.
 
-    Exceptions that the iterable raises propagate.
+    Exceptions that the iterable raises propagate. After the last piece, the result of `final_head`
+    overwrites the first bytes.
     """
     with replacing(target) as temporary:
         unlink(temporary)  # The mode applies only to a new file.
@@ -110,6 +117,8 @@ def write_atomically(target: Path, pieces: Buffer | Iterable[Buffer]) -> None:
             for piece in pieces:
                 put(fd, piece, offset)
                 offset += memoryview(piece).nbytes
+            if final_head is not None:
+                put(fd, final_head(), 0)
         finally:
             os.close(fd)
 
@@ -136,10 +145,15 @@ def quarantine_path(path: Path) -> Path:
     """Return the path at which to keep a damaged file. An interrupted attempt's path is reused."""
     number = 1
     while True:
-        candidate = path.with_name(f"{path.name}.unreadable-{number}")
+        candidate = path.with_name(f"{path.name}{_QUARANTINE_MARK}{number}")
         if not exists(candidate) or (exists(path) and candidate.samefile(path)):
             return candidate
         number += 1
+
+
+def is_quarantined(path: Path) -> bool:
+    """Return True for a result of `quarantine_path`."""
+    return _QUARANTINE_MARK in path.name
 
 
 def is_full(directory: Path) -> bool:

@@ -3,18 +3,22 @@
 Each ledger checkpoint has a file of its own, so a single database commit decides which is current.
 Stored batches only supplement that checkpoint: those above it shorten what a crash loses, and those
 below it can be served to peers after a restart. They may have gaps.
+
+A checkpoint's file is named after its digest, and contains its version vector. So it can be
+verified and used without the database.
 """
 
 import sqlite3
 import struct
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import astuple, replace
+from dataclasses import astuple, dataclass
 from functools import partial
 from itertools import starmap
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.paths import list_directory
 from p2pnode.protocols.api.effects import TrimLedger
 from p2pnode.protocols.wire.entries import PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
@@ -22,16 +26,20 @@ from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree, leaf
 from p2pnode.storage import durable
 from p2pnode.storage.database import insert, rows
 from p2pnode.storage.directory import NEW_RUN_HINT
+from p2pnode.storage.safetensors import read_header
 
 LEDGER_CHECKPOINT_PREFIX = "ledger-checkpoint-"
+VECTOR_TENSOR = "cut"
 _SUFFIX = ".safetensors"
+_NAME_DIGITS = 32
+_PATTERN = f"{LEDGER_CHECKPOINT_PREFIX}{'[0-9a-f]' * _NAME_DIGITS}{_SUFFIX}"
 MARK = struct.Struct(">40sQ32s")  # One element of a version vector: log, count, hash chain.
 
 LedgerCheckpointFile = tuple[Digest, int]  # Digest and size in bytes.
 
 
 def ledger_checkpoint_path(directory: Path, digest: bytes) -> Path:
-    return directory / f"{LEDGER_CHECKPOINT_PREFIX}{digest.hex()[:32]}{_SUFFIX}"
+    return directory / f"{LEDGER_CHECKPOINT_PREFIX}{digest.hex()[:_NAME_DIGITS]}{_SUFFIX}"
 
 
 def pack_vector(vector: Iterable[PrefixHash]) -> bytes:
@@ -44,6 +52,28 @@ def unpack_vector(data: durable.Buffer) -> tuple[PrefixHash, ...]:
     return tuple(starmap(PrefixHash, MARK.iter_unpack(data)))
 
 
+@dataclass(frozen=True, slots=True)
+class _IntactFile:
+    """A ledger checkpoint whose content has the digest in its name."""
+
+    digest: Digest
+    size: int
+    vector: tuple[PrefixHash, ...]
+
+    @property
+    def entries(self) -> int:
+        return sum(prefix.count for prefix in self.vector)
+
+
+def has_intact_sum(directory: Path) -> bool:
+    """Return True if a run's directory has a ledger checkpoint that is not damaged."""
+    for path in list_directory(directory, _PATTERN):
+        with suppress(OSError, ValueError):
+            _verify(path)
+            return True
+    return False
+
+
 class LedgerStore:
     """The ledger's tables. A write is durable when it returns, or raises `sqlite3.Error`.
 
@@ -51,6 +81,10 @@ class LedgerStore:
         db: The run's database.
         directory: The run's directory, which holds the ledger checkpoint.
         warnings: Receives a message if that checkpoint is missing or damaged.
+
+    Attributes:
+        lost_vector: None unless `load` has found that the run's sum is lost. Then its version
+            vector, which is empty if that is lost too.
     """
 
     def __init__(self, db: sqlite3.Connection, directory: Path, warnings: list[str]) -> None:
@@ -58,13 +92,14 @@ class LedgerStore:
         self._directory = directory
         self._warnings = warnings
         self.scope = b""  # Set by `load`.
-        self._current: Digest | None = None  # The ledger checkpoint that the database names.
+        self.lost_vector: tuple[PrefixHash, ...] | None = None
+        self._current: Digest | None = None
 
     def load(self, scope: bytes) -> SavedLedger:
         """Return the saved ledger.
 
-        A damaged ledger checkpoint is quarantined and reported. The ledger then starts without it,
-        like that of a new member.
+        If the database names no intact ledger checkpoint, the one with the most entries is used.
+        Damaged ones are quarantined and reported.
 
         Args:
             scope: The swarm's digest followed by the schema digest.
@@ -75,7 +110,7 @@ class LedgerStore:
         if not rows(self._db, "ledger"):
             with self._db:
                 insert(self._db, "ledger", 1, scope, None, None, b"", b"")
-        [(_, saved_scope, digest, size, vector, bases)] = rows(self._db, "ledger")
+        [(_, saved_scope, digest, _, vector, bases)] = rows(self._db, "ledger")
         if saved_scope != scope:
             raise ConfigError(
                 f"the ledger in {self._directory} belongs to other initial weights, or to another "
@@ -85,39 +120,44 @@ class LedgerStore:
                 code=ErrorCode.CHECKPOINT_MISMATCH,
             )
         self.scope = scope
-        saved = SavedLedger(
-            batches=tuple(starmap(SignedBatch, rows(self._db, "batches", "ORDER BY log, first"))),
-        )
-        # Without a usable checkpoint, keep all files: a backup of the database may need them.
-        if digest is None or not self._check_file(digest):
-            return saved
-        self._current = digest
-        current = ledger_checkpoint_path(self._directory, digest)
+        batches = tuple(starmap(SignedBatch, rows(self._db, "batches", "ORDER BY log, first")))
+        paths = sorted(list_directory(self._directory, _PATTERN))
+        named = None if digest is None else ledger_checkpoint_path(self._directory, digest)
+        file = None if named is None else self._open(named)
+        if file is None:
+            others = filter(None, (self._open(path) for path in paths if path != named))
+            file = max(others, key=lambda other: other.entries, default=None)
+            bases = b""  # They belong to the named checkpoint.
+        if file is None:
+            was_damaged = list_directory(self._directory, f"{_PATTERN}?*")
+            self.lost_vector = unpack_vector(vector) if named or was_damaged else None
+            return SavedLedger(batches=batches)
+
+        self.lost_vector = None
+        self._current = file.digest
+        current = ledger_checkpoint_path(self._directory, file.digest)
         for path in set(self._directory.glob(f"{LEDGER_CHECKPOINT_PREFIX}*{_SUFFIX}")) - {current}:
             durable.unlink(path)
-        return replace(
-            saved,
-            vector=unpack_vector(vector),
-            ledger_checkpoint=(digest, size),
+        return SavedLedger(
+            batches=batches,
+            vector=file.vector,
+            ledger_checkpoint=(file.digest, file.size),
             bases=unpack_vector(bases),
         )
 
-    def _check_file(self, digest: Digest) -> bool:
-        """Return True if a ledger checkpoint is intact. Otherwise quarantine and report it."""
-        path = ledger_checkpoint_path(self._directory, digest)
-        damage = _find_damage(path, digest)
-        if damage is None:
-            return True
+    def _open(self, path: Path) -> _IntactFile | None:
+        """Return a ledger checkpoint if it is intact. Otherwise quarantine and report it."""
+        try:
+            return _verify(path)
+        except (OSError, ValueError) as error:
+            damage = error.strerror if isinstance(error, OSError) else error
         warning = f"the shared model in {path.name} is unreadable ({damage})"
         with suppress(OSError):
             quarantined = durable.quarantine_path(path)
             durable.rename(path, quarantined)
             warning += f" and was quarantined as {quarantined.name}"
-        self._warnings.append(
-            f"{warning}; it is fetched from a peer, or learned again if no peer has it "
-            "(`p2pnode export --list` shows the earlier models that remain)"
-        )
-        return False
+        self._warnings.append(warning)
+        return None
 
     def append(self, batches: Iterable[SignedBatch]) -> None:
         """Store batches in one transaction."""
@@ -167,14 +207,14 @@ def retained_ranges(effect: TrimLedger) -> dict[LogId, range]:
     return {base.log: range(base.count, count) for base, count in effect.retained}
 
 
-def _find_damage(path: Path, digest: Digest) -> str | None:
-    """Return why the file at `path` is not the blob `digest`, or None if it is."""
-    try:
-        with path.open("rb") as file:
-            chunks = iter(partial(file.read, CHUNK_BYTES), b"")
-            leaves = [leaf(chunk) for chunk in chunks]
-    except OSError as error:
-        return str(error.strerror)
-    if not leaves or Tree.of_leaves(leaves).digest != digest:
-        return "its digest is wrong"
-    return None
+def _verify(path: Path) -> _IntactFile:
+    """Read a ledger checkpoint. Raises `OSError`, or `ValueError` if it is damaged."""
+    with path.open("rb") as file:
+        leaves = [leaf(chunk) for chunk in iter(partial(file.read, CHUNK_BYTES), b"")]
+        size = file.tell()
+        digest = Tree.of_leaves(leaves).digest if leaves else Digest(b"")
+        if ledger_checkpoint_path(path.parent, digest) != path:
+            raise ValueError("its digest is wrong")
+        *_, first, last = read_header(path).places[VECTOR_TENSOR]
+        file.seek(first)
+        return _IntactFile(digest, size, unpack_vector(file.read(last - first)))

@@ -7,19 +7,21 @@ outside of these directories, and so hold for all runs. Reading needs no lock.
 import re
 import shutil
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import StrEnum, auto
+from hashlib import file_digest
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.formats import DATA_DIRECTORY
 from p2pnode.paths import exists, list_directory
 from p2pnode.protocols.wire.messages import NO_ROLLBACK, RollbackOrder, RunKind
-from p2pnode.storage import checkpoints, dated_models, durable
-from p2pnode.storage.checksums import add_checksum, remove_checksum
-from p2pnode.storage.database import LEDGER_FILE
+from p2pnode.storage import checkpoints, dated_models, documents, durable
+from p2pnode.storage.database import LEDGER_FILE, STATE_FILE, read_version
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE, RUNS
 from p2pnode.storage.exports import check_suffix
 from p2pnode.storage.ledger_store import LEDGER_CHECKPOINT_PREFIX
@@ -150,18 +152,47 @@ class Run:
         Raises:
             ConfigError: `path` has the suffix of another format, or the run has a
                 `SubspaceAdapter`, which only `p2pnode export` can merge.
-            OSError: The run has no intact checkpoint, or `path` can't be written.
+            OSError: The run's last checkpoint is missing or damaged, or `path` can't be written.
         """
         check_suffix(Path(path))
-        checkpoints.export(self.directory, Path(path))
+        checkpoints.export(self.directory, last_checkpoint(self), Path(path))
+
+
+def last_checkpoint(run: Run) -> checkpoints.Checkpoint:
+    """Return a run's last checkpoint, after verifying it. An older one never stands in for it.
+
+    Raises:
+        DamagedCheckpointError: It is damaged, or older than the end of a finished run.
+        FileNotFoundError: The run has no checkpoint.
+    """
+    checkpoint = checkpoints.find_last(run.directory)
+    if run.is_finished and checkpoint.steps < run.final_steps:
+        raise checkpoints.DamagedCheckpointError(
+            f"the final model in {run.directory} is missing: the run has ended at step "
+            f"{run.final_steps:,}, but its last checkpoint is from step {checkpoint.steps:,}"
+        )
+    return checkpoint
+
+
+def hash_weights(run: Run) -> bytes:
+    """Return the SHA-256 of a run's initial weights, or nothing if it has none."""
+    with suppress(FileNotFoundError), (run.directory / INITIAL_WEIGHTS_FILE).open("rb") as file:
+        return file_digest(file, "sha256").digest()
+    return b""
+
+
+def has_intact_weights(run: Run) -> bool:
+    """Return False if a run has other initial weights than it has recorded. Raises `OSError`."""
+    return not run.initial_digest or hash_weights(run) in (b"", run.initial_digest)
 
 
 def read_runs(data_dir: Path) -> list[Run]:
     """Return the runs that have begun, in the order in which they were last entered.
 
     Raises:
-        ConfigError: The record of a run is damaged.
+        ConfigError: The record of a run is damaged, or the directory is from a newer p2pnode.
     """
+    DATA_DIRECTORY.check(read_version(data_dir / STATE_FILE), data_dir / STATE_FILE)
     return [run for run in _read_all(data_dir) if run.state is not RunState.JOINING]
 
 
@@ -169,9 +200,9 @@ def read_run(directory: Path) -> Run:
     """Return the run in `directory`. Raises `ConfigError`."""
     path = directory / RUN_FILE
     try:
-        text = remove_checksum(RUN_FILE, path.read_bytes())
+        document = documents.RUN.read(path)
         # The directory is not stored, because the data directory may be moved.
-        return msgspec.json.decode(text, type=Run, dec_hook=lambda kind, value: directory)
+        return msgspec.convert(document, Run, dec_hook=lambda kind, value: directory)
     except (OSError, ValueError, msgspec.DecodeError) as error:
         raise ConfigError(
             f"{path} can't be read ({error})",
@@ -222,8 +253,8 @@ def create_run(data_dir: Path, *, name: str, run_id: bytes, swarm_id: bytes) -> 
 
 def save_run(run: Run) -> None:
     """Write a run's record atomically. Raises `OSError`."""
-    text = msgspec.json.encode(run, enc_hook=lambda directory: None).decode()
-    durable.write_atomically(run.directory / RUN_FILE, add_checksum(RUN_FILE, text))
+    document = msgspec.to_builtins(run, enc_hook=lambda directory: None)
+    documents.RUN.write(run.directory / RUN_FILE, document)
 
 
 def mark_finished(
@@ -249,9 +280,7 @@ def read_rollback(run: Run) -> RollbackOrder:
     """
     path = run.directory / ROLLBACK_FILE
     try:
-        return msgspec.json.decode(
-            remove_checksum(ROLLBACK_FILE, path.read_bytes()), type=RollbackOrder
-        )
+        return msgspec.convert(documents.ROLLBACK.read(path), RollbackOrder)
     except FileNotFoundError:
         return NO_ROLLBACK
     except (OSError, ValueError, msgspec.DecodeError) as error:
@@ -265,8 +294,7 @@ def read_rollback(run: Run) -> RollbackOrder:
 
 def save_rollback(run: Run, order: RollbackOrder) -> None:
     """Write the order that begins or replaces a run. Raises `OSError`."""
-    text = msgspec.json.encode(order).decode()
-    durable.write_atomically(run.directory / ROLLBACK_FILE, add_checksum(ROLLBACK_FILE, text))
+    documents.ROLLBACK.write(run.directory / ROLLBACK_FILE, msgspec.to_builtins(order))
 
 
 def archive_old_runs(data_dir: Path) -> list[Run]:
@@ -290,9 +318,14 @@ def archive_old_runs(data_dir: Path) -> list[Run]:
 
 
 def _is_saved(run: Run) -> bool:
-    """Return False if only the ledger has the run's last steps, as after a full disk."""
-    saved = checkpoints.list_checkpoints(run.directory / checkpoints.DIRECTORY, warnings=[])
-    return (saved[0].steps if saved else 0) >= run.final_steps
+    """Return False if only the ledger has the run's last steps, as after a full disk or damage."""
+    try:
+        last_checkpoint(run)
+    except FileNotFoundError:
+        return not run.final_steps
+    except checkpoints.DamagedCheckpointError:
+        return False
+    return True
 
 
 def _reduce_to_final_model(directory: Path) -> None:

@@ -6,6 +6,9 @@ a model from a checkpoint quickly.
 
 The format (huggingface/safetensors) is an eight-byte length, a JSON header, and the buffers without
 gaps. As in the library's files, wider element types come first, so that every tensor is aligned.
+
+A *sealed* file has its own SHA-256 in its metadata, computed with zeros in that place. Other
+readers ignore it.
 """
 
 import json
@@ -13,9 +16,10 @@ import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from hashlib import sha256
+from hashlib import file_digest, sha256
 from pathlib import Path
 
+from p2pnode.formats import FIRST_VERSION, SEALED_MODEL
 from p2pnode.storage.durable import Buffer, write_atomically
 
 TIED = "tied"  # The metadata's key for further names of tensors, as JSON.
@@ -23,6 +27,11 @@ LENGTH_BYTES = 8  # The header's length, with which a file begins.
 HEADER_BYTES_MAX = 100_000_000  # The library's limit.
 PIECE_BYTES = 1 << 23  # Copied and hashed at a time. This takes 10 ms on a fast disk.
 COMPLEX = "complex"  # Metadata key for the space-separated names of complex tensors.
+_SEAL_KEY = "p2pnode_sha256"
+_SEAL_VERSION_KEY = "p2pnode_version"
+_EMPTY_SEAL = "0" * 64
+# With this among its metadata, `write_tensors` seals a file.
+SEAL = {_SEAL_KEY: _EMPTY_SEAL, _SEAL_VERSION_KEY: str(SEALED_MODEL.version)}
 ITEM_BYTES = {
     **dict.fromkeys(("F64", "I64", "U64", "C64"), 8),
     **dict.fromkeys(("F32", "I32", "U32"), 4),
@@ -60,18 +69,45 @@ def write_tensors(
     """Write a file atomically, and call `beat` after each piece.
 
     Returns:
-        The file's SHA-256 and its size in bytes.
+        The file's SHA-256, or its seal if it has one, and its size in bytes.
     """
     hasher = sha256()
+    ordered = _widest_first(entries)
+    is_sealed = _SEAL_KEY in metadata
+    unsealed = {**metadata, **SEAL} if is_sealed else metadata
 
     def pieces() -> Iterator[Buffer]:
-        for piece in encode_file(entries, metadata):
+        for piece in encode_file(ordered, unsealed):
             hasher.update(piece)
             yield piece
             beat()
 
-    write_atomically(path, pieces())
+    def sealed_header() -> bytes:
+        return encode_header(ordered, {**unsealed, _SEAL_KEY: hasher.hexdigest()})
+
+    write_atomically(path, pieces(), final_head=sealed_header if is_sealed else None)
     return hasher.digest(), path.stat().st_size
+
+
+def check_seal(path: Path) -> None:
+    """Verify a file if it is sealed.
+
+    Raises:
+        ValueError: It is damaged.
+        NewerVersionError: It is intact, but a newer p2pnode has written it.
+        OSError: It can't be read.
+    """
+    metadata = read_header(path).metadata
+    if metadata.keys().isdisjoint(SEAL):
+        return
+    seal = metadata.get(_SEAL_KEY, _EMPTY_SEAL)
+    with path.open("rb") as file:
+        length = file.read(LENGTH_BYTES)
+        header = file.read(int.from_bytes(length, "little"))
+        hasher = sha256(length + header.replace(seal.encode(), _EMPTY_SEAL.encode()))
+        if file_digest(file, lambda: hasher).hexdigest() != seal:
+            raise ValueError("its SHA-256 is wrong")
+    SEALED_MODEL.check(int(metadata.get(_SEAL_VERSION_KEY, FIRST_VERSION)), path)
 
 
 def encode_header(entries: Iterable[Entry], metadata: Mapping[str, str] | None = None) -> bytes:
@@ -92,7 +128,7 @@ def encode_header(entries: Iterable[Entry], metadata: Mapping[str, str] | None =
 
 def encode_file(entries: Iterable[Entry], metadata: Mapping[str, str]) -> Iterator[Buffer]:
     """Yield the bytes of a file in pieces."""
-    ordered = sorted(entries, key=lambda entry: -ITEM_BYTES[entry.dtype])
+    ordered = _widest_first(entries)
     yield encode_header(ordered, metadata)
     for entry in ordered:
         size = 0
@@ -100,6 +136,10 @@ def encode_file(entries: Iterable[Entry], metadata: Mapping[str, str]) -> Iterat
             size += memoryview(piece).nbytes
             yield piece
         assert size == entry.size, f"the size of '{entry.name}' must match its shape"
+
+
+def _widest_first(entries: Iterable[Entry]) -> list[Entry]:
+    return sorted(entries, key=lambda entry: -ITEM_BYTES[entry.dtype])
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.formats import SAMPLES, VERSION_KEY
 from p2pnode.paths import exists
 from p2pnode.storage import durable
 
@@ -77,7 +78,10 @@ def prepare_ring(path: Path, ring: RingFormat) -> None:
         stored = _read_format(path)
         if stored == ring:
             return
-        records = sorted(read_records(path, stored, used_slots(path, stored)))
+        slots = used_slots(path, stored)
+        records = sorted(read_records(path, stored, slots))
+        if len(slots) > 1 and not records:  # A power cut tears only one record.
+            raise _damaged(path)
         if records and (stored.inputs, stored.target) != (ring.inputs, ring.target):
             raise ConfigError(
                 f"{path} holds {stored.describe()}, but the task's example has {ring.describe()}",
@@ -87,7 +91,8 @@ def prepare_ring(path: Path, ring: RingFormat) -> None:
                 subject=str(path),
             )
     arrays = [(array.dtype, array.shape) for array in (ring.inputs, ring.target)]
-    header = json.dumps({"arrays": arrays, "capacity": ring.capacity}).encode().ljust(HEADER_BYTES)
+    fields = {VERSION_KEY: SAMPLES.version, "arrays": arrays, "capacity": ring.capacity}
+    header = json.dumps(fields).encode().ljust(HEADER_BYTES)
     kept = enumerate(payload for _, payload in records[-ring.capacity :])
     durable.write_atomically(path, [header, *map(encode_record, kept)])
 
@@ -125,9 +130,14 @@ def _read_format(path: Path) -> RingFormat:
         )
         return RingFormat(inputs, target, max(1, int(header["capacity"])))
     except KeyError, TypeError, ValueError:
-        raise ConfigError(
-            f"{path} is damaged",
-            "delete it to start without samples",
-            code=ErrorCode.UNREADABLE_FILE,
-            subject=str(path),
-        ) from None
+        raise _damaged(path) from None
+
+
+def _damaged(path: Path) -> ConfigError:
+    return ConfigError(
+        f"{path} is damaged",
+        "restore it",
+        "move it away to start without samples",
+        code=ErrorCode.UNREADABLE_FILE,
+        subject=str(path),
+    )

@@ -21,6 +21,7 @@ from p2pnode.storage.database import LEDGER_FILE, STATE_FILE, insert, open_datab
 from p2pnode.storage.directory import RUNS, load_seed, prepare_directory, unusable_directory
 from p2pnode.storage.ledger_store import LedgerStore
 from p2pnode.storage.lock import Lock
+from p2pnode.storage.upgrade import prepare_upgrade
 
 log = logging.getLogger(__name__)
 
@@ -29,7 +30,7 @@ PEERS_MAX = 256  # The size of the core's contact table.
 
 
 class Store:
-    """Locks and opens a data directory. Methods that write raise `sqlite3.Error` on failure.
+    """Locks, upgrades and opens a data directory. A failed write raises `sqlite3.Error`.
 
     Attributes:
         seed: The node's Ed25519 seed.
@@ -37,7 +38,7 @@ class Store:
         checkpoints: Those of the run. Like `ledger`, they exist only after `open_run`.
 
     Raises:
-        ConfigError: The directory is unusable or in use.
+        ConfigError: The directory is unusable, in use, or from a newer p2pnode.
     """
 
     checkpoints: Checkpoints
@@ -51,6 +52,7 @@ class Store:
         with ExitStack() as opened:
             opened.callback(Lock(directory).release)
             try:
+                prepare_upgrade(directory, self.warnings)
                 self.seed = load_seed(directory)
                 is_new_database = not exists(directory / STATE_FILE)
                 self._db = open_database(directory / STATE_FILE, self.warnings)

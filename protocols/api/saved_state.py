@@ -21,6 +21,7 @@ from p2pnode.protocols.wire.messages import OfferBody, Signature, SignedOffer, S
 
 # Running statistics take up to 9 MB, and the other tables 900 KB at the default limits.
 SAVED_STATE_BYTES_MAX = 10 << 20
+# A change of the encoding, or of a record in it, also needs a migration of the checkpoint's note.
 FORMAT_VERSION = 6
 
 
@@ -53,6 +54,11 @@ def encode_saved_state(state: SavedState) -> bytes:
     merged = [(signed.body, signed.signature) for signed in state.merged]
     records = (state.statistics, state.setups, state.progress)
     return pack((FORMAT_VERSION, merged, state.scores, *records))
+
+
+def saved_state_version(data: bytes) -> int:
+    """Return the version of an encoded state: the first item of its array, which takes a byte."""
+    return int.from_bytes(data[1:2])
 
 
 def decode_saved_state(data: bytes, limits: Limits) -> SavedState:

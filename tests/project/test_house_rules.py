@@ -98,7 +98,9 @@ def test_no_dead_files() -> None:
 
     unused = [source for source in PRODUCT if source.module not in used_by_product]
     unused += [source for source in TESTS if source.module not in used_by_tests]
-    entry_points = re.compile(r".*/(__init__|__main__|conftest)\.py|tests/(.*/)?test_\w+\.py")
+    entry_points = re.compile(
+        r".*/(__init__|__main__|conftest)\.py|tests/(.*/)?(test|specimen)_\w+\.py"
+    )
     assert_empty(
         f"{source.path}: nothing imports it"
         for source in unused

@@ -1,13 +1,11 @@
-"""The wire format never changes without its version. For files, see `tests.golden.directories`."""
+"""The wire format never changes without its version. For files, see `test_stored_formats`."""
 
-from collections.abc import Iterator
-from dataclasses import fields, is_dataclass
 from hashlib import sha256
-from typing import get_args, get_type_hints
 
 from p2pnode.protocols.wire.codec import VERSION
 from p2pnode.protocols.wire.messages import MESSAGES
 from tests import golden
+from tests.golden.shapes import field_counts
 
 # Add a line for each new version. Replace one only if no node sends or accepts anything else than
 # before, as after a further example in `tests.golden`.
@@ -30,17 +28,6 @@ RECORDS = (
     golden.SetupRecord,
     golden.StatisticsPart,
 )
-
-
-def field_counts(annotation: object) -> Iterator[int]:
-    """A new field with a default would change no example."""
-    parts = get_args(annotation)
-    if isinstance(annotation, type) and is_dataclass(annotation):
-        hints = get_type_hints(annotation)
-        parts = tuple(hints[field.name] for field in fields(annotation))
-        yield len(parts)
-    for part in parts:
-        yield from field_counts(part)
 
 
 def test_the_wire_format_is_that_of_its_version() -> None:

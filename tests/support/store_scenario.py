@@ -131,7 +131,7 @@ def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
         PrefixHash(log_id(OTHER.peer, 0), 256, b"d" * 32),
     )
     file = insist(
-        lambda: checkpoint_file(run_directory(directory), random.Random(1).randbytes(1000))
+        lambda: checkpoint_file(run_directory(directory), random.Random(1).randbytes(1000), vector)
     )
     insist(lambda: store.ledger.trim(TrimLedger(vector), file))
     ack("cut", vector)

@@ -12,7 +12,12 @@ from tools.specimens.recipes import RECIPES
 from tools.specimens.workshop import SpecimenError, Workshop
 
 SPECIMENS = Path(__file__).parents[2] / "tests" / "golden" / "specimens"
-PRINT_VERSION = "from p2pnode.storage.database import STATE_VERSION; print(STATE_VERSION)"
+# Every version marks a new database with its number.
+PRINT_VERSION = """
+from pathlib import Path
+from p2pnode.storage.database import open_database
+print(*open_database(Path("state.db"), []).execute("PRAGMA user_version").fetchone())
+"""
 
 
 def read_version(python: Path) -> int:

@@ -27,7 +27,7 @@ from p2pnode.protocols.encoding.streamed import Source, StreamedModel, StreamedT
 from p2pnode.protocols.encoding.tensors import buffers_of, named_tensors, parameters_of
 from p2pnode.storage.directory import BASE_FILE
 from p2pnode.storage.exports import PARTIAL_KEY, WRAPPED_KEY
-from p2pnode.storage.safetensors import TIED, read_header
+from p2pnode.storage.safetensors import SEAL, TIED, read_header
 
 BASIS = f"{CHILD}.basis"
 COEFFICIENTS = f"{CHILD}.coefficients.weight"
@@ -48,7 +48,7 @@ def write_base(
     layout = adaptation.layout.describe_file({*tensors, *buffers})
     layout.pop(TIED, None)  # Frozen or not, tied parameters are exported under all of their names.
     state = {"transposed": json.dumps(adaptation.layers)}
-    write_checkpoint(path, tensors, state, layout, beat)
+    write_checkpoint(path, tensors, state, layout | SEAL, beat)
 
 
 def export_merged(save: Callable[[Path], object], directory: Path, target: Path) -> None:

@@ -22,9 +22,9 @@ from p2pnode.learning.files.packing import DTYPE_NAMES, Json, tensor_entries
 from p2pnode.learning.files.tensor_reader import TensorReader
 from p2pnode.protocols.encoding.streamed import Source, StreamedModel, StreamedTensor, copy_into
 from p2pnode.protocols.encoding.tensors import Schema
-from p2pnode.storage.safetensors import read_header, write_tensors
+from p2pnode.storage.checkpoints import FORM_METADATA, check_form
+from p2pnode.storage.safetensors import check_seal, read_header, write_tensors
 
-CHECKPOINT_FORMAT = "p2pnode checkpoint 1"
 _DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
 MERGED_PREFIX = "merged"  # Of the tensors to export, if they are not those that training continues.
 STRIDES_STATE_KEY = "strides"
@@ -49,7 +49,7 @@ def write_checkpoint(
         DiskError: The file could not be written. Nothing at `path` has changed.
     """
     state_json = json.dumps(state, separators=(",", ":"))
-    metadata = {**metadata, "form": CHECKPOINT_FORMAT, "state": state_json}
+    metadata = {**metadata, **FORM_METADATA, "state": state_json}
     try:
         return write_tensors(path, tensor_entries(tensors), metadata, beat)
     except OSError as error:
@@ -70,7 +70,7 @@ class CheckpointFile:
         state: Everything that is not a tensor.
 
     Raises:
-        ConfigError: The file is missing, damaged or not a checkpoint.
+        ConfigError: The file is missing, damaged, not a checkpoint, or from a newer p2pnode.
     """
 
     def __init__(self, path: Path) -> None:
@@ -82,8 +82,8 @@ class CheckpointFile:
             metadata = header.metadata
             self._places = header.places
             self.names: frozenset[str] = frozenset(header.places)
-            if metadata.get("form") != CHECKPOINT_FORMAT:
-                raise ValueError("it is not a checkpoint")
+            check_seal(path)
+            check_form(metadata, path)
             self.schema = metadata.get("schema", "")
             self.steps = int(metadata.get("steps", 0))
             self.state: dict[str, Json] = json.loads(metadata["state"])
@@ -125,6 +125,11 @@ class CheckpointFile:
         """Return the tensors of `schema`, which `fits` the prefix "model", without reading them."""
         names = (spec.name for spec in schema.tensors)
         return StreamedModel({name: self.source(f"model.{name}") for name in names})
+
+    def served(self, name: str) -> StreamedTensor:
+        """Return a tensor of the model that the node served, which `export` writes too."""
+        merged = f"{MERGED_PREFIX}.{name}"
+        return self.source(merged if merged in self.names else f"model.{name}")
 
     def fits(self, schema: Schema, prefix: str) -> bool:
         """Return True if the tensors under `prefix` match `schema`. This reads no values."""

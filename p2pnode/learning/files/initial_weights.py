@@ -28,7 +28,7 @@ from p2pnode.protocols.encoding.tensors import Model, ModelError, Schema, list_n
 from p2pnode.storage import durable
 from p2pnode.storage.directory import ADAPTER_FILE, INITIAL_WEIGHTS_FILE, NEW_RUN_HINT
 from p2pnode.storage.metadata import check_metadata, header_entries
-from p2pnode.storage.safetensors import read_header
+from p2pnode.storage.safetensors import check_seal, read_header
 
 SAME_MODEL_HINT = "build the same model, with the same library versions and pretrained weights"
 
@@ -162,6 +162,7 @@ def write_replaced_weights(original: Path, export: Path, target: Path) -> bytes:
         model = load_file(export)
     except SafetensorError as error:
         raise ValueError(f"it is not a safetensors file ({error})") from None
+    check_seal(export)
     tensors: dict[str, Source] = {name: file.source(name) for name in sorted(file.names)}
     for key, initial in tensors.items():
         name = key.removeprefix("model.")

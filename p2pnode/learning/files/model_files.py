@@ -12,9 +12,8 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.files.packing import tensor_entries
 from p2pnode.protocols.encoding.streamed import Source, copy_into, sources_of
 from p2pnode.protocols.encoding.tensors import Model, State, named_tensors, parameters_of, state_of
-from p2pnode.storage.durable import write_atomically
 from p2pnode.storage.exports import PARTIAL_KEY, WRAPPED_KEY
-from p2pnode.storage.safetensors import TIED, encode_file
+from p2pnode.storage.safetensors import TIED, write_tensors
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,7 +74,7 @@ def write_model(state: Mapping[str, Source], path: Path, metadata: dict[str, str
     aliases = json.loads(metadata.get(TIED, "{}"))
     state = {**state, **{alias: state[name] for alias, name in aliases.items()}}
     try:
-        write_atomically(path, encode_file(tensor_entries(state), metadata))
+        write_tensors(path, tensor_entries(state), metadata)
     except OSError as error:
         raise ConfigError(
             f"the model can't be written to {path}: {error}",

@@ -31,7 +31,7 @@ from p2pnode.protocols.spsa.sums import fits_int32
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest, Tree, TreeBuilder
 from p2pnode.storage.durable import Buffer, write_atomically
-from p2pnode.storage.ledger_store import MARK, pack_vector, unpack_vector
+from p2pnode.storage.ledger_store import MARK, VECTOR_TENSOR, pack_vector, unpack_vector
 from p2pnode.storage.safetensors import Entry, encode_header
 
 SCOPE_BYTES = 16
@@ -64,7 +64,7 @@ class SumLayout:
             [
                 *sums,
                 Entry("scope", "U8", (SCOPE_BYTES,)),
-                Entry("cut", "U8", (prefixes, MARK_BYTES)),
+                Entry(VECTOR_TENSOR, "U8", (prefixes, MARK_BYTES)),
             ]
         )
 

@@ -5,7 +5,6 @@ before its result leaves the trainer, so callers `save` first. Epsilon comes fro
 accounting for the sampled Gaussian mechanism (Mironov et al. 2019, arXiv 1908.10530).
 """
 
-import json
 import logging
 import warnings
 from collections import Counter
@@ -21,9 +20,8 @@ from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.paths import exists
 from p2pnode.protocols.api.jobs import NoisySteps, PrivacySpent
-from p2pnode.storage.checksums import add_checksum, remove_checksum
+from p2pnode.storage import documents
 from p2pnode.storage.directory import BUDGET_FILE
-from p2pnode.storage.durable import write_atomically
 from p2pnode.storage.runs import data_directory_of
 
 CHECKPOINT_KEY = "private"  # In a checkpoint's state: True if the model was trained privately.
@@ -177,7 +175,7 @@ class Budget:
             "history": [[*kind, steps] for kind, steps in self.history.items()],
         }
         try:
-            write_atomically(self.path, add_checksum(BUDGET_FILE, json.dumps(state)))
+            documents.PRIVACY_BUDGET.write(self.path, state)
         except OSError as error:
             raise DiskError(
                 f"the privacy budget can't be written to {self.path}: {error}",
@@ -248,13 +246,13 @@ def open_budget(
 def _read(path: Path) -> tuple[History, float]:
     """Return the steps in a budget file, and the limit on epsilon when it was written."""
     try:
-        state = json.loads(remove_checksum(BUDGET_FILE, path.read_bytes()))
+        state = documents.PRIVACY_BUDGET.read(path)
+        history = History({(noise, rate): steps for noise, rate, steps in state["history"]})
+        return history, state["limit"]
     except FileNotFoundError:
         return History(), EPSILON_MAX
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, KeyError) as error:
         raise _unreadable(path, error) from None
-    history = History({(noise, rate): steps for noise, rate, steps in state["history"]})
-    return history, state["limit"]
 
 
 def _unreadable(path: Path, reason: object) -> ConfigError:

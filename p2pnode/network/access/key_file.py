@@ -1,6 +1,5 @@
 """Save and load a node's keyring as `swarm.key`, a file that only its owner may read."""
 
-import json
 import time
 from pathlib import Path
 from typing import Any
@@ -8,21 +7,19 @@ from typing import Any
 from p2pnode.config import invitation as invitations
 from p2pnode.config.swarm_mode import decode_mode, encode_mode
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.formats import NewerVersionError
 from p2pnode.network.access.keyring import KEYS_MAX, Key, Keyring, create_keyring
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.members import SWARM_ID_BYTES
-from p2pnode.storage.checksums import add_checksum, remove_checksum
+from p2pnode.storage import documents
 from p2pnode.storage.directory import SWARM_KEY_FILE, load_seed, prepare_directory
-from p2pnode.storage.durable import write_atomically
 
 FILE = SWARM_KEY_FILE
-FORMAT = 2
 
 
 def save(directory: Path, ring: Keyring) -> None:
     """Write `swarm.key` atomically. Raises `OSError`."""
     document = {
-        "format": FORMAT,
         "swarm": ring.swarm,
         "swarm_id": ring.swarm_id.hex(),
         "keys": [key.encode().hex() for key in ring.keys],
@@ -31,18 +28,18 @@ def save(directory: Path, ring: Keyring) -> None:
         "exchange": encode_mode(ring.swarm_mode).hex(),
         "relays": list(ring.relays),
     }
-    write_atomically(directory / FILE, add_checksum(FILE, json.dumps(document)))
+    documents.SWARM_KEYS.write(directory / FILE, document)
 
 
 def load(directory: Path) -> Keyring | None:
     """Return the keyring in `swarm.key`, or None if the file does not exist.
 
     Raises:
-        ConfigError: The file is unreadable or damaged.
+        ConfigError: The file is unreadable, damaged, or from a newer p2pnode.
     """
     path = directory / FILE
     try:
-        text = path.read_bytes()
+        return _parse(documents.SWARM_KEYS.read(path))
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -53,8 +50,8 @@ def load(directory: Path) -> Keyring | None:
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None
-    try:
-        return _parse(json.loads(remove_checksum(FILE, text)))
+    except NewerVersionError:
+        raise
     except ValueError, KeyError, TypeError, AttributeError, ConfigError:
         raise ConfigError(
             f"{path} is damaged",
@@ -66,8 +63,6 @@ def load(directory: Path) -> Keyring | None:
 
 
 def _parse(document: dict[str, Any]) -> Keyring:
-    if document["format"] != FORMAT:
-        raise ValueError("unknown format")
     keys = sorted(Key.decode(bytes.fromhex(text)) for text in document["keys"])
     invitation = invitations.decode(document["invitation"]) if document["invitation"] else None
     swarm = document["swarm"]

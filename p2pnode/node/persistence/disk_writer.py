@@ -14,14 +14,13 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from p2pnode.errors import ConfigError
 from p2pnode.network.access.offline import note_addresses
 from p2pnode.paths import exists
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Contact
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.durable import is_full
-from p2pnode.storage.lock import InUseError
+from p2pnode.storage.lock import lock_holder
 from p2pnode.storage.store import Store
 
 RETRY_S_MIN = 0.5  # Doubled after each failure.
@@ -58,6 +57,7 @@ class DiskWriter:
         Raises:
             ConfigError: The directory is unusable or in use.
         """
+        await _wait_for_space(directory)
         executor = ThreadPoolExecutor(1, thread_name_prefix="p2pnode-disk")
         try:
             return cls(executor, await _open_store(executor, directory))
@@ -112,24 +112,23 @@ class DiskWriter:
         return await asyncio.get_running_loop().run_in_executor(self._executor, work)
 
 
-async def _open_store(executor: ThreadPoolExecutor, directory: Path) -> Store:
-    """Open the store. On a full disk, wait rather than abandon an existing store's model."""
+async def _wait_for_space(directory: Path) -> None:
+    """A start on a full disk would fail, and so abandon the model of an existing store."""
     wait_s = RETRY_S_MIN
-    while True:
-        opening = executor.submit(Store, directory)
-        try:
-            return await asyncio.wrap_future(opening)
-        except asyncio.CancelledError:
-            # The thread can't be canceled. Close its store, or the directory would stay locked.
-            with suppress(Exception):
-                (await asyncio.wrap_future(opening)).close()
-            raise
-        except InUseError:
-            raise
-        except ConfigError as error:
-            if not exists(directory / STATE_FILE) or not is_full(directory):
-                raise
+    with suppress(OSError):  # Opening the store reports it.
+        while exists(directory / STATE_FILE) and is_full(directory) and not lock_holder(directory):
             if wait_s == RETRY_S_MIN:
-                log.error("waiting for free disk space: %s", error)
-        await asyncio.sleep(wait_s)
-        wait_s = min(2 * wait_s, RETRY_S_MAX)
+                log.error("waiting for free disk space: the disk of %s is full", directory)
+            await asyncio.sleep(wait_s)
+            wait_s = min(2 * wait_s, RETRY_S_MAX)
+
+
+async def _open_store(executor: ThreadPoolExecutor, directory: Path) -> Store:
+    opening = executor.submit(Store, directory)
+    try:
+        return await asyncio.wrap_future(opening)
+    except asyncio.CancelledError:
+        # The thread can't be canceled. Close its store, or the directory would stay locked.
+        with suppress(Exception):
+            (await asyncio.wrap_future(opening)).close()
+        raise

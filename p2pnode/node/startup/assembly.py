@@ -48,7 +48,7 @@ from p2pnode.node.persistence.disk_writer import DiskWriter
 from p2pnode.node.persistence.history_writer import HistoryWriter
 from p2pnode.node.persistence.learning_log import LearningLog
 from p2pnode.node.persistence.ledger_writer import LedgerWriter
-from p2pnode.node.persistence.recovery import recover
+from p2pnode.node.persistence.recovery import recover, recover_ledger
 from p2pnode.node.startup.core_setup import (
     CorePlan,
     build_core,
@@ -352,7 +352,7 @@ class NodeBuilder:
         if may_choose and ready.mode != DEFAULT_MODE:
             self._switch_mode(store, access, ready.mode)
         check_trainer(self._config, ready, is_loop=self._is_loop)
-        ledger = await self._load_ledger(disk, ready)
+        ledger = await self._load_ledger(disk, trainer, ready)
         return _Services(
             info=info,
             metrics=metrics,
@@ -390,11 +390,13 @@ class NodeBuilder:
             )
         settle(store, access, mode)
 
-    async def _load_ledger(self, disk: DiskWriter, ready: Ready) -> SavedLedger | None:
+    async def _load_ledger(
+        self, disk: DiskWriter, trainer: TrainerClient, ready: Ready
+    ) -> SavedLedger | None:
         if self._config.mode_spec.exchanges_models:
             return None
         scope = swarm_digest(self._config.swarm) + ready.schema_digest
-        return await disk.run(partial(disk.store.ledger.load, scope))
+        return await recover_ledger(disk, trainer, scope)
 
     def _assemble_without_model(
         self,

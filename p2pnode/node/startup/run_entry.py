@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from hashlib import file_digest, sha256
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, Literal
 
@@ -81,6 +81,7 @@ from p2pnode.status.reach import describe_no_response, list_endpoints
 from p2pnode.storage import checkpoints, durable
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE, unusable_directory
 from p2pnode.storage.gradient_terms import GradientTerms, check_terms
+from p2pnode.storage.ledger_store import has_intact_sum
 from p2pnode.storage.metadata import header_with, stored_metadata
 from p2pnode.storage.runs import (
     Run,
@@ -89,6 +90,9 @@ from p2pnode.storage.runs import (
     archive_old_runs,
     create_run,
     find_run,
+    has_intact_weights,
+    hash_weights,
+    last_checkpoint,
     mark_finished,
     read_rollback,
     read_runs,
@@ -217,9 +221,29 @@ class RunEntry:
         stored = replace(self._stored, run=run, rollback=read_rollback(run))
         if find_previous(stored, self._stated) is not None:
             await asyncio.to_thread(_quarantine_damaged_weights, run)
-            stored = replace(stored, fits=await self._fits(run), has_weights=_has_weights(run))
+            stored = replace(
+                stored,
+                fits=await self._fits(run),
+                has_weights=_has_weights(run),
+                has_result=await asyncio.to_thread(self._has_result, run),
+            )
         self._stored = stored
         self.notice = self._proposal
+
+    def _has_result(self, run: Run) -> bool:
+        """Return False, and warn, if a run's final model can't be passed on because of damage."""
+        if run.end is not RunEnd.FINAL or run.is_archived:
+            return True
+        try:
+            last_checkpoint(run)
+        except OSError as error:
+            damage = str(error)
+        else:
+            if self._config.mode_spec.exchanges_models or has_intact_sum(run.directory):
+                return True
+            damage = "its ledger checkpoint is damaged or missing"
+        log.warning("the final model of the run '%s' can't be passed on: %s", run.label, damage)
+        return False
 
     async def _fits(self, run: Run) -> bool:
         request = self.request
@@ -448,9 +472,10 @@ class RunEntry:
             return path if self._stored.has_weights else None
         if begin.continued is None:
             return None
+        final_model = await self._on_disk(partial(_find_final_model, begin.continued))
         if not self._config.steps:  # A plan counts from 0, not from the old run's steps.
             await self._on_disk(partial(_copy_checkpoints, begin.continued, self.run))
-        return await self._on_disk(partial(_find_final_model, begin.continued))
+        return final_model
 
     async def _join(self, join: Join, transport: Transport) -> bool:
         """Enter a leader's run. Return False if its weights or its metadata did not arrive."""
@@ -516,7 +541,7 @@ class RunEntry:
             if result is FetchResult.UNAVAILABLE:
                 continue
             ordered = b"" if is_header_only else self.notice.rollback.weights
-            if not ordered or ordered == await asyncio.to_thread(_hash_weights, self.run):
+            if not ordered or ordered == await asyncio.to_thread(hash_weights, self.run):
                 return result
             log.warning("%s sent other weights than the rollback names", peer_text(peer))
             await self._disk.run(partial(durable.unlink, request.path))
@@ -705,7 +730,7 @@ class RunEntry:
             each for each in read_runs(self._config.data_dir) if each.directory != run.directory
         ]
         order = max(run.order, others[-1].order + 1 if others else 0)
-        digest = run.initial_digest or _hash_weights(run)
+        digest = run.initial_digest or hash_weights(run)
         run = replace(run, order=order, initial_digest=digest)
         if run != self.run:
             save_run(run)
@@ -725,16 +750,10 @@ def _has_weights(run: Run) -> bool:
     return exists(run.directory / INITIAL_WEIGHTS_FILE)
 
 
-def _hash_weights(run: Run) -> bytes:
-    with suppress(FileNotFoundError), (run.directory / INITIAL_WEIGHTS_FILE).open("rb") as file:
-        return file_digest(file, "sha256").digest()
-    return b""
-
-
 def _quarantine_damaged_weights(run: Run) -> None:
     path = run.directory / INITIAL_WEIGHTS_FILE
     with suppress(OSError):  # The trainer reports a file that it can't read.
-        if run.initial_digest and _hash_weights(run) not in (b"", run.initial_digest):
+        if not has_intact_weights(run):
             durable.rename(path, durable.quarantine_path(path))
             log.warning("%s was damaged; it is fetched from a member, or built again", path)
 
@@ -746,4 +765,15 @@ def _copy_checkpoints(source: Run, target: Run) -> None:
 
 
 def _find_final_model(run: Run) -> Path | None:
-    return checkpoints.Checkpoints(run.directory, warnings=[]).newest_path
+    try:
+        return checkpoints.checkpoint_path(run.directory, checkpoints.find_last(run.directory))
+    except FileNotFoundError:
+        return None
+    except checkpoints.DamagedCheckpointError as error:
+        raise ConfigError(
+            f"the run '{run.label}' can't be continued: {error}",
+            "get its model with `p2pnode export` at another member, or with `--older` here",
+            "then load that model, and begin a run with another name",
+            code=ErrorCode.DAMAGED_FILE,
+            subject=str(run.directory),
+        ) from None

@@ -42,6 +42,7 @@ class Stored:
         run: The latest of them with the stated name, if any.
         fits: False if that has another model or other metadata.
         has_weights: True if its initial weights are intact.
+        has_result: False if it is finished, but its final model or its sum is damaged.
         rollback: The order that has replaced it, or else the one that began it.
         is_guest: True if another member has created the swarm.
     """
@@ -51,6 +52,7 @@ class Stored:
     run: Run | None = None
     fits: bool = True
     has_weights: bool = True
+    has_result: bool = True
     rollback: RollbackOrder = NO_ROLLBACK
     is_guest: bool = False
 
@@ -219,8 +221,9 @@ class _Start:
         return not stated.continue_finished and (run.keeps_name or stated.has_checkpoint)
 
     def _serves(self, run: Run) -> bool:
-        has_ledger = run.end is RunEnd.FINAL and not run.is_archived and self._stored.has_weights
-        return has_ledger and self._stays_finished(run)
+        if not (self._stored.has_weights and self._stored.has_result):
+            return False  # It would pass on another model as the final one.
+        return run.end is RunEnd.FINAL and not run.is_archived and self._stays_finished(run)
 
     def _can_enter(self, run: Run) -> bool:
         return self._serves(run) or not run.is_closed

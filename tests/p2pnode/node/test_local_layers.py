@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 
 from p2pnode import Node, Shard, Task
 from p2pnode.protocols.encoding.tensors import State
-from p2pnode.storage import checkpoints
+from p2pnode.storage.runs import read_run
 from tests.support.nodes import short_grace as short_grace
 from tests.support.nodes_with_ledger import DIGESTS, same, together
 from tests.support.nodes_with_ledger import make as make
@@ -59,7 +59,7 @@ async def test_local_layers_are_exported_and_resumed(
         running = await exported(a, tmp_path / "running")
         assert equal_names(running, await exported(b, tmp_path / "peer")) == set(SHARED)
 
-    checkpoints.export(run_directory(tmp_path / "a"), tmp_path / "stopped")
+    read_run(run_directory(tmp_path / "a")).export(tmp_path / "stopped")
     stopped = load_file(tmp_path / "stopped")
     assert equal_names(running, stopped) >= set(LOCAL)
     task = local_head(Shard())

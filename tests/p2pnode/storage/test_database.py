@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 from p2pnode.errors import ErrorCode
-from p2pnode.storage.database import SALVAGED_TABLES, STATE_FILE, insert, open_database, rows
+from p2pnode.storage.database import STATE_FILE, TABLES, insert, open_database, rows
 from tests.support.errors import raises
 
 PAGE_BYTES = 4096  # SQLite's default
@@ -26,7 +26,7 @@ def filled(directory: Path) -> Path:
 
 def content(directory: Path) -> dict[str, list[tuple[object, ...]]]:
     with closing(open_database(directory / STATE_FILE, [])) as db:
-        return {table: sorted(rows(db, table), key=repr) for table in ("peers", *SALVAGED_TABLES)}
+        return {table: sorted(rows(db, table), key=repr) for table in TABLES[STATE_FILE]}
 
 
 def test_membership_survives_damage_to_other_tables(tmp_path: Path) -> None:

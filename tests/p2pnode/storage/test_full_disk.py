@@ -10,6 +10,7 @@ import shutil
 import sqlite3
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,6 @@ import pytest
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.storage.store import Store
-from tests.support.errors import raises
 from tests.support.power_cuts import logged
 from tests.support.store_scenario import Told, first_day, second_day
 
@@ -129,9 +129,8 @@ def test_store_survives_full_disk(small: Path) -> None:
         until_full()
     store.close()  # checkpoints the write-ahead log, which frees some space
     fill(small, "other")
-    with raises(ErrorCode.UNUSABLE_DATA_DIR) as caught:
-        Store(directory)
-    assert "state.db" in str(caught.value)
+    with closing(Store(directory)) as store:  # Reading takes no space.
+        assert store.note("note 0") == "x" * 1000
     for name in ("one", "other"):
         (small / name).unlink()
     assert told.faults(directory) == []

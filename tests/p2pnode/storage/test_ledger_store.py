@@ -56,7 +56,7 @@ def test_trim_keeps_only_the_retained_ranges(store: Store) -> None:
     batches = [run_of(OTHER, first, 10) for first in range(0, 50, 10)]
     store.ledger.append([*batches, run_of(LATER, 0, 20)])
     vector = (prefix(FORGOTTEN_LOGS, 99), prefix(OTHER, 30), prefix(LATER, 20))
-    file = checkpoint_file(run_directory(store.directory), b"sum")
+    file = checkpoint_file(run_directory(store.directory), b"sum", vector)
     store.ledger.trim(TrimLedger(vector, retained=((prefix(OTHER, 20), 40),)), file)
     assert store.ledger.load(SCOPE) == SavedLedger(
         vector=vector,
@@ -96,6 +96,7 @@ def test_reports_a_damaged_checkpoint_and_starts_without_it(
     assert store.ledger.load(SCOPE) == SavedLedger()
     [warning] = store.warnings
     assert path.name in warning
+    assert store.ledger.lost_vector == (prefix(OTHER, 30),)
 
     store.ledger.trim(TrimLedger(()), checkpoint_file(run_directory(store.directory), b"fetched"))
     store.ledger.load(SCOPE)
@@ -103,6 +104,15 @@ def test_reports_a_damaged_checkpoint_and_starts_without_it(
         kept.read_bytes() for kept in run_directory(store.directory).glob("*.unreadable-*")
     ]
     assert quarantined == ([] if content is None else [content])
+
+
+def test_uses_the_fullest_intact_checkpoint_without_the_database(store: Store) -> None:
+    run = run_directory(store.directory)
+    vectors = [(prefix(OTHER, count),) for count in (10, 20, 30)]
+    _, intact, damaged = (checkpoint_file(run, b"sum", vector) for vector in vectors)
+    ledger_checkpoint_path(run, damaged[0]).write_bytes(b"sun")
+    assert store.ledger.load(SCOPE) == SavedLedger(vector=vectors[1], ledger_checkpoint=intact)
+    assert store.ledger.lost_vector is None
 
 
 def test_rejects_ledger_of_another_scope(store: Store) -> None:

@@ -19,8 +19,9 @@ from p2pnode.protocols.api.saved_state import SavedState, encode_saved_state
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 from p2pnode.storage.blobs import Blobs
-from p2pnode.storage.checkpoints import Checkpoint, export
+from p2pnode.storage.checkpoints import FORM_METADATA, Checkpoint, DamagedCheckpointError
 from p2pnode.storage.database import STATE_FILE
+from p2pnode.storage.runs import read_run
 from p2pnode.storage.store import Store
 from tests.support.checkpoints import model
 from tests.support.runs import open_store, run_directory
@@ -132,7 +133,9 @@ def test_warns_and_starts_over_if_all_checkpoints_are_damaged(directory: Path) -
     store = opened(directory)
     assert store.checkpoints.newest is None
     assert store.warnings[-1] == "no checkpoint is readable, so training starts over"
-    assert len(list(store.checkpoints.directory.glob("*.unreadable-*"))) == 2, "they are kept"
+    assert len(list(store.checkpoints.directory.glob("*.safetensors.unreadable-*"))) == 2, (
+        "they are kept"
+    )
 
 
 def test_ignores_uncommitted_checkpoint(directory: Path) -> None:
@@ -158,24 +161,24 @@ def test_resumes_without_database(directory: Path) -> None:
     store = opened(directory)
     assert store.checkpoints.newest == before
     assert "00000002.note is damaged" in store.warnings[0]
-    assert store.checkpoints.path(2).exists(), "the user may still want it"
+    kept = store.checkpoints.directory / "00000002.safetensors.unreadable-1"
+    assert kept.read_bytes() == b"content 2", "the user may still want it"
 
 
-def test_exports_newest_intact_checkpoint(
-    directory: Path,
-) -> None:
+def test_exports_the_last_checkpoint_and_no_older_one(directory: Path) -> None:
     store = open_store(directory)
     out = directory / "out.safetensors"
+    run = read_run(run_directory(directory))
     with pytest.raises(FileNotFoundError):
-        export(run_directory(directory), out)
+        run.export(out)
     for weight in (1.0, 2.0):
         parts: dict[str, np.ndarray[Any, Any]] = {
             "model.w": np.full(3, weight, np.float32),
             "rng.torch": np.zeros(9, np.uint8),
         }
-        checkpoint(store, saved_as_bytes(parts))
+        checkpoint(store, saved_as_bytes(parts, FORM_METADATA))
     store.close()
-    assert export(run_directory(directory), out) == out.stat().st_size
+    run.export(out)
     assert load_file(out)["w"].tolist() == [2.0] * 3
     assert list(load_file(out)) == ["w"]
     with safe_open(out, framework="numpy") as file:
@@ -188,8 +191,12 @@ def test_exports_newest_intact_checkpoint(
             "schema": "ab" * 32,
         }
     flip(store.checkpoints.path(2))
-    export(run_directory(directory), out)
-    assert load_file(out)["w"].tolist() == [1.0] * 3
+    with pytest.raises(DamagedCheckpointError):
+        run.export(out)
+    assert opened(directory).checkpoints.newest.number == 1
+    with pytest.raises(DamagedCheckpointError):  # Also after a start has quarantined it.
+        run.export(out)
+    assert load_file(out)["w"].tolist() == [2.0] * 3
 
 
 def test_deletes_partial_downloads_at_start(directory: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.encoding.metadata import Metadata
-from p2pnode.storage.checkpoints import DIRECTORY, Checkpoints, list_checkpoints
+from p2pnode.storage.checkpoints import Checkpoints, list_checkpoints
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE, RUNS
 from p2pnode.storage.metadata import header_with, stored_metadata
 from p2pnode.storage.runs import (
@@ -168,7 +168,7 @@ def test_a_run_keeps_its_ledger_if_its_last_checkpoint_has_failed(
     data_dir: Path, unsaved_steps: int
 ) -> None:
     old = finished_run(data_dir)
-    newest, _ = list_checkpoints(old.directory / DIRECTORY, warnings=[])
+    newest, _ = list_checkpoints(old.directory)
     save_run(replace(old, final_steps=newest.steps + unsaved_steps))
     files = files_of(old)
     begin(data_dir, "new")
