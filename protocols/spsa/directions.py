@@ -29,7 +29,6 @@ from p2pnode.protocols.wire.identity import LogId
 KEY_BYTES = 16  # AES-128
 ALIGNMENT = 128  # Parameters per AES block. A piece of a direction starts at a block boundary.
 CONTEXT = b"p2pnode/1 direction"
-_SLACK = KEY_BYTES - 1  # Older versions of `cryptography` need this much room after their output.
 
 
 def direction_key(swarm: bytes, log: LogId, step: int) -> bytes:
@@ -66,7 +65,7 @@ def blocks_of_bits(keys: Sequence[bytes], size: int) -> Iterator[NDArray[np.uint
     zeros = bytes(size)
     # Rows are padded, because rows a power of two apart would compete for the same cache lines.
     buffer = np.zeros((len(keys), size + 64), np.uint8)
-    rows = [row.data[: size + _SLACK] for row in buffer]
+    rows = [row.data[:size] for row in buffer]
     while True:
         for stream, row in zip(streams, rows, strict=True):
             stream(zeros, row)
