@@ -16,6 +16,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.formats import DATA_DIRECTORY
 from p2pnode.protocols.api.saved_state import decode_saved_state
 from p2pnode.protocols.records.setup_mode import SETUP
+from p2pnode.protocols.rounds.planned.progress import ProgressRecord
 from p2pnode.protocols.rounds.planned.saved import SavedProgress
 from p2pnode.protocols.wire.fields import RecordDecoder
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -67,7 +68,7 @@ def output_of(process):
 # Older versions
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 @pytest.mark.parametrize("specimen", specimens("*"), ids=str)
 def test_exports_the_same_models_and_changes_nothing(tmp_path, specimen):
     place = specimen.unpack(tmp_path)
@@ -102,7 +103,10 @@ def test_reads_the_runs_and_all_of_the_cores_state(tmp_path, specimen):
                 for signed in state.setups:
                     SETUP.decoder.unpack(signed.body, LAPTOP)
                 if state.progress:
-                    assert RecordDecoder(SavedProgress).unpack(state.progress[32:], LAPTOP).records
+                    progress = RecordDecoder(SavedProgress).unpack(state.progress[32:], LAPTOP)
+                    assert progress.records or not run.plan
+                    for signed in progress.witnesses:
+                        RecordDecoder(ProgressRecord).unpack(signed.body, LAPTOP)
 
 
 @pytest.mark.parametrize(
@@ -129,7 +133,7 @@ async def test_a_daemon_resumes_with_its_identity_members_and_model(tmp_path, sp
             assert (status.peer_id, status.mode) == (reported["peer_id"], reported["mode"])
             assert status.run_dir.endswith(stored["directory"])
             assert status.steps >= stored["checkpoint"]["steps"]
-            assert [*status.access.banned] == reported["banned"]
+            assert [*status.banned] == reported["banned"]
             if status.steps == stored["checkpoint"]["steps"]:
                 assert_same_model(tmp_path / "out.safetensors", place / stored["export"])
             if "privacy" in member:
@@ -285,7 +289,7 @@ def make_newer(path):
         path.write_text(json.dumps({"version": NEWER}), "utf-8")
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 @pytest.mark.parametrize("pattern", [*upgrade.DATABASES, *upgrade.DOCUMENTS, *upgrade.OTHER_FILES])
 def test_every_command_refuses_a_newer_file_as_such(tmp_path, pattern):
     directory = current("sparse").unpack(tmp_path) / "ann"

@@ -96,6 +96,7 @@ async def test_a_damaged_member_never_passes_on_a_final_model(tmp_path, pattern)
     assert files_in(place / "ann/runs") == before
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("how", [flip, truncate])
 @pytest.mark.parametrize("pattern", ["checkpoints/*.safetensors", "checkpoints/*.note"])
 def test_exports_an_older_checkpoint_only_on_request(tmp_path, pattern, how):
@@ -117,7 +118,7 @@ def test_a_finished_run_without_its_last_checkpoint_exports_no_earlier_one(tmp_p
         read_runs(place / "ann")[-1].export(place / "out.safetensors")
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_no_flipped_byte_of_a_dated_model_is_exported_or_rolled_back_to(tmp_path):
     place = current("sparse").unpack(tmp_path)
     path = min(place.glob("ann/runs/*/models/*"))
@@ -130,6 +131,7 @@ def test_no_flipped_byte_of_a_dated_model_is_exported_or_rolled_back_to(tmp_path
     assert len(read_runs(place / "ann")) == 1
 
 
+@pytest.mark.realtime
 def test_a_damaged_base_is_not_merged_into_an_export(tmp_path):
     place = current("adapter").unpack(tmp_path)
     damage(place, ["base.safetensors"], flip)
