@@ -3,7 +3,8 @@
 import asyncio
 import re
 import time
-from collections.abc import AsyncIterator
+import zlib
+from collections.abc import AsyncIterator, Container
 from dataclasses import asdict
 from typing import Any
 
@@ -90,14 +91,22 @@ def measurements(parts: Components, report: NodeReport, errors: int) -> dict[str
         known["compactions"] = ledger.compactions
         known["adoptions"] = ledger.adoptions
     for name, value in parts.jobs.progress.metrics.reported.items():
-        if value is not None:  # Sinks differ in which characters they accept in names.
-            known[REPORTED_PREFIX + re.sub(r"\W", "_", name, flags=re.ASCII)] = value
+        if value is not None:
+            known[_sink_name(name, taken=known)] = value
     return {
         **known,
         "merges_refused": gossip.merges_refused,
         "errors": errors,
         "trainer_restarts": parts.trainer.restarts,
     }
+
+
+def _sink_name(name: str, *, taken: Container[str]) -> str:
+    """Return a name of its own for a reported metric, in characters that all sinks accept."""
+    plain = REPORTED_PREFIX + re.sub(r"\W", "_", name, flags=re.ASCII)
+    if name.isascii() and plain not in taken:
+        return plain
+    return f"{plain}_{zlib.crc32(name.encode()):08x}"
 
 
 def history_figures(parts: Components, report: NodeReport) -> dict[str, Any]:

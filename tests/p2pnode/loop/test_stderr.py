@@ -18,7 +18,8 @@ from p2pnode.config.invitation import find_invitations
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.calls import Notice
 from p2pnode.ipc.codec import encode_frame
-from p2pnode.loop.link.joining import JOIN_VARIABLE, find_invitation
+from p2pnode.ipc.processes import JOIN_VARIABLE
+from p2pnode.loop.link.joining import find_invitation
 from p2pnode.loop.sessions.metrics import METRICS_MAX, ReportedMetrics
 from p2pnode.loop.watches.change_watch import (
     MODEL_UNCHANGED,
@@ -228,6 +229,16 @@ def test_reports_a_trained_copy_and_shows_every_metric_by_name(
         wait_for(is_served, "the metric in a sink")
         status = swarm.status()
         shown = command("status", "--data-dir", directory).stdout
+        with swarm.shared() as report:
+            report.update({"精度": 0.125, "損失": 0.25, "val_dice": 0.375})
+
+        def are_served_apart() -> bool:
+            swarm.step()
+            with build_opener(ProxyHandler({})).open(url) as response:
+                values = re.findall(rb"(?m)^p2pnode_reported_\w+ (.*)", response.read())
+            return {b"0.8125", b"0.125", b"0.25", b"0.375"} <= set(values)
+
+        wait_for(are_served_apart, "metrics whose names look alike in ASCII")
     assert status.reported_metrics == {"val/dice": 0.8125, "accuracy": 93.1, "auc": None, "f1": 0.5}
     assert "val/dice 0.8125" in shown
     assert "93.1 %" in shown
