@@ -11,7 +11,6 @@ import subprocess
 import sys
 import textwrap
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +19,7 @@ import pytest
 from p2pnode.cli import main
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import decode, encode
-from p2pnode.network.access.key_file import load, save
+from p2pnode.network.access.key_file import save
 from p2pnode.network.access.keyring import create_keyring
 from p2pnode.node.trainers.supervisor import TrainerSupervisor
 from p2pnode.protocols.wire.identity import Identity
@@ -35,44 +34,13 @@ from tests.support.processes import (
     plain_daemon,
     running,
 )
+from tests.support.secrecy import FLAGS, nothing_of, started, status
+from tests.support.secrecy import alice as alice
 from tests.support.waiting import COME_S, wait_for
 
 pytestmark = pytest.mark.realtime
 
 MAKER = Identity(b"a" * 32)
-FLAGS = ("--listen", "/ip4/127.0.0.1/tcp/0", "--set", "log_level=debug", "--json")
-
-
-def started(process: subprocess.Popen[str]) -> dict[str, Any]:
-    assert process.stdout is not None
-    line = process.stdout.readline()
-    assert line, process.communicate()[1]
-    document: dict[str, Any] = json.loads(line)
-    return document
-
-
-@pytest.fixture(scope="module")
-def alice(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
-    """A creator that issues invitations."""
-    directory = tmp_path_factory.mktemp("secrecy") / "alice"
-    with plain_daemon("--data-dir", directory, "--swarm", "greenhouse", *FLAGS) as process:
-        yield started(process)
-
-
-def forms(secret: bytes) -> list[str]:
-    """Return the encodings in which these bytes might be printed."""
-    return [secret.hex(), repr(secret)[2:-1], str(list(secret))[1:-1]]
-
-
-def nothing_of(invitation: str, directory: Path, text: str, where: str) -> None:
-    """Fail if `text` reveals the invitation or a swarm key."""
-    ring = load(directory)
-    assert ring is not None
-    # A substantial part counts too.
-    given = [invitation[start : start + 24] for start in range(8, len(invitation) - 24, 8)]
-    for secret in (decode(invitation).secret, *(key.value for key in ring.keys)):
-        given += forms(secret)
-    assert not [part for part in given if part in text], f"{where} gives it away"
 
 
 def of_process(pid: int, file: str) -> str:
@@ -147,13 +115,6 @@ def test_invitation_is_printed_to_a_terminal_but_not_to_a_log(
         process.kill()
     assert decode(line).swarm == "greenhouse"
     assert line.startswith("p2pnode run --join p2pnode1")
-
-
-def status(directory: Path) -> dict[str, Any]:
-    document: dict[str, Any] = json.loads(
-        command("status", "--data-dir", directory, "--json").stdout or "{}"
-    )
-    return document
 
 
 @pytest.mark.parametrize(

@@ -23,12 +23,12 @@ from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.sinks.base import MetricSink
 from p2pnode.monitoring.sinks.registry import SINKS, open_sink
 from p2pnode.status.measurements import NodeInfo
-from tests.project.test_secrecy import FLAGS, nothing_of, started, status
-from tests.project.test_secrecy import alice as alice
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
 from tests.support.processes import P2PNODE_PLAIN, environment, running
 from tests.support.scripts import ALONE
+from tests.support.secrecy import FLAGS, nothing_of, started, status
+from tests.support.secrecy import alice as alice
 from tests.support.site_fixtures import ann, lab, real_world  # noqa: F401
 from tests.support.sites import Site, real_nodes
 from tests.support.waiting import COME_S, until, wait_for

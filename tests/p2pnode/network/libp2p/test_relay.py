@@ -34,7 +34,13 @@ from p2pnode.network.libp2p.host.host import (
 from p2pnode.network.libp2p.services import autonat, hole_punching
 from p2pnode.network.libp2p.services.hole_punching import DCUTR
 from p2pnode.network.libp2p.services.relay_client import REFUSALS
-from p2pnode.network.libp2p.services.relay_server import AUTONAT, HOP, STOP, RelayLimits
+from p2pnode.network.libp2p.services.relay_server import (
+    AUTONAT,
+    HOP,
+    STOP,
+    RelayLimits,
+    RelayServer,
+)
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.messages import CIRCUIT
@@ -382,18 +388,17 @@ async def test_reservation_is_renewed_by_its_expiry_and_not_at_each_check(
     is_short = lasts_s < 60
     monkeypatch.setattr(autonat, "CHECK_S", NEVER_S if is_short else 0.2)
     monkeypatch.setattr(autonat, "RENEW_S_MIN", 0.2)
-    relay = await world.relay()
     requests: list[int] = []  # One for each stream; -1 until its request arrives.
 
-    async def serve(stream: Any, connection: Any) -> None:
+    async def serve(server: RelayServer, stream: Any, connection: Any) -> None:
         requests.append(-1)
         requests[-1] = (await read_message(stream, HopMessage)).type
         granted = Reservation(expire=int(time.time() + lasts_s))
         response = HopMessage(type=HopMessage.STATUS, status=Status.OK, reservation=granted)
         await write_message(stream, response)
 
-    inner(relay)._engine.host.serve(HOP, serve, listed=True)
-    alice = await world.hidden(1, relay)
+    monkeypatch.setattr(RelayServer, "_on_hop", serve)
+    alice = await world.hidden(1, await world.relay())
     if is_short:
         await until(lambda: requests.count(HopMessage.RESERVE) > 2, "two renewals")
     else:
