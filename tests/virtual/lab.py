@@ -242,7 +242,7 @@ class Lab:
             "logging.root.handlers": [_ErrorLog(self.errors)],
         }
 
-    def _print(self, line: str) -> None:
+    def _print(self, line: str, write: object = None) -> None:
         if found := INVITATION.search(line):
             self.invitation = self.invitation or found[1]
         elif not current.get().is_killed:
