@@ -22,6 +22,8 @@ CHECKPOINT_KEYS = ("number", "steps", "age", "sequence")
 def describe(shop: Workshop, name: str, member: Document) -> Document:
     """Return a member's part of the manifest, and export its models to `expected/`."""
     description = {"data_dir": name} | member
+    if description["data_dir"] is None:
+        return description | {"runs": []}
     data_dir = shop.directory / description["data_dir"]
     if (budget := data_dir / "privacy.txt").exists():
         description["privacy"] = _read_record(budget)

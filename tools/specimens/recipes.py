@@ -31,7 +31,7 @@ STATUS_KEYS = ("peer_id", "mode", "steps", "samples", "banned", "privacy", "stat
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """A kind of specimen, and the first version of the data directory that can have it."""
+    """A kind of specimen, and the first version of the data directory that has it."""
 
     make: Callable[[Workshop], Members]
     since: int = 1
@@ -190,10 +190,25 @@ def killed_scripts(shop: Workshop, *, variant: str = "", names: Sequence[str] = 
     for name, member in members.items():
         member["reported"] = _script_report(shop, name, "holding")
     shop.kill_all()
+    record_resumed_steps(shop, members)
     return members
 
 
-def table_model(shop: Workshop, *, label: str, names: Sequence[str]) -> Members:
+def record_resumed_steps(shop: Workshop, members: Members) -> None:
+    """Restart copies of killed scripts, and record the step at which each resumes."""
+    with shop.copy() as copy:
+        join: list[str] = []
+        for name, member in members.items():
+            (copy.directory / f"{name}.json").unlink(missing_ok=True)
+            copy.start(name, *member["resume"], "--hold-at=0", *join)
+            if not join and len(members) > 1:
+                copy.status(name)
+                join = ["--invitation", copy.command(name, "invite")["invitation"]]
+        for name, member in members.items():
+            member["resumes_at"] = _script_report(copy, name, "holding")["steps"]
+
+
+def table_model(shop: Workshop, *, label: str, names: Sequence[str], keeps_node: bool) -> Members:
     """The results of `p2pnode train` on numbers, categories, dates and missing values."""
     tables = shop.directory / "expected"
     tables.mkdir()
@@ -214,7 +229,11 @@ def table_model(shop: Workshop, *, label: str, names: Sequence[str]) -> Members:
     for name in names[1:]:  # The models are large, and a guest's directory has no other formats.
         shutil.rmtree(shop.directory / name)
         del members[name]
+    if not keeps_node:  # It is more than half of the archive.
+        shutil.rmtree(shop.directory / members[names[0]]["data_dir"])
+        members[names[0]] = {"data_dir": None}
     for name, member in members.items():
+        member["model"] = name
         member["rows"] = "expected/new.csv"
         member["predictions"] = f"expected/{name}-predictions.json"
         predictions = shop.run("specimen_predict.py", name, member["rows"])
@@ -265,6 +284,8 @@ RECIPES = {
     "script-private": Recipe(partial(killed_scripts, variant="private", names=ALONE)),
     "script-unshared": Recipe(partial(finished_scripts, variant="unshared", names=ALONE)),
     "script-gradients": Recipe(partial(killed_scripts, variant="gradients"), since=2),
-    "table-classification": Recipe(partial(table_model, label="grade", names=PAIR)),
-    "table-regression": Recipe(partial(table_model, label="tons", names=ALONE)),
+    "table-classification": Recipe(
+        partial(table_model, label="grade", names=PAIR, keeps_node=True), since=3
+    ),
+    "table-regression": Recipe(partial(table_model, label="tons", names=ALONE, keeps_node=False)),
 }

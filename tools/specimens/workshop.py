@@ -2,11 +2,13 @@
 
 import json
 import re
+import shutil
 import socket
 import subprocess
+import tempfile
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +33,18 @@ class Workshop:
         self.directory = directory
         self._python = python
         self._running: dict[str, subprocess.Popen[bytes]] = {}
+
+    @contextmanager
+    def copy(self) -> Iterator[Workshop]:
+        """Yield a temporary workshop with copies of all files."""
+        with tempfile.TemporaryDirectory() as place:
+            ignore = shutil.ignore_patterns("*.sock")
+            shutil.copytree(self.directory, place, ignore=ignore, dirs_exist_ok=True)
+            shop = Workshop(self._python, Path(place))
+            try:
+                yield shop
+            finally:
+                shop.kill_all()
 
     def run(self, *arguments: str) -> str:
         """Run Python with these arguments, and return its output."""
