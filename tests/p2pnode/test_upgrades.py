@@ -36,6 +36,7 @@ from tests.support.specimens import (
     assert_same_model,
     current,
     files_in,
+    later_today,
     resumed_node,
     specimens,
 )
@@ -124,21 +125,21 @@ async def test_a_daemon_resumes_with_its_identity_members_and_model(tmp_path, sp
     member = specimen.members["ann"]
     reported = member["reported"]
     stored = member["runs"][-1]
-    node = resumed_node(place, member, MemoryNetwork())
+    out = tmp_path / "out.safetensors"
     with caplog.at_level(logging.WARNING, "p2pnode"):
-        async with node:
-            node.pause(True)
-            await node.export(tmp_path / "out.safetensors")
+        # A node that exchanges whole models continues from the round after the exported model.
+        if reported["mode"] in ("sparse", "scalars"):
+            async with resumed_node(place, member, MemoryNetwork(), active=later_today()) as node:
+                await node.export(out)
+            assert_same_model(out, place / stored["export"])
+        async with resumed_node(place, member, MemoryNetwork()) as node:
             status = node.status()
             assert (status.peer_id, status.mode) == (reported["peer_id"], reported["mode"])
             assert status.run_dir.endswith(stored["directory"])
             assert status.steps >= stored["checkpoint"]["steps"]
             assert [*status.banned] == reported["banned"]
-            if status.steps == stored["checkpoint"]["steps"]:
-                assert_same_model(tmp_path / "out.safetensors", place / stored["export"])
             if "privacy" in member:
                 assert status.privacy.epsilon >= member["privacy"]["epsilon"] > 0
-            node.pause(False)
             await until(lambda: node.status().steps > status.steps)
             assert node.status().errors == 0
     assert [line for line in caplog.messages if "has not carried over" not in line] == []
@@ -169,7 +170,7 @@ def test_scripts_go_on_from_their_position_to_one_model(tmp_path, specimen):
     for report, member in zip(reports, members.values(), strict=False):
         before = member["reported"]
         assert report["peer_id"] == before["peer_id"]
-        assert report["first_step"] >= member["runs"][-1]["checkpoint"]["steps"]
+        assert report["first_step"] == member.get("resumes_at", before["steps"])
         assert report["digest"] == before.get("digest", report["digest"])
         assert len(read_runs(place / member["data_dir"])) == len(member["runs"])
 

@@ -4,6 +4,7 @@ import json
 import shutil
 import tarfile
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 
 import numpy as np
@@ -61,7 +62,13 @@ def assert_same_model(path, expected, *, tolerance=0.0):
         np.testing.assert_allclose(found[name], value, rtol=0, atol=tolerance)
 
 
-def resumed_node(place, member, network):
+def later_today():
+    """Return a value of the setting `active` with which a node takes no step now."""
+    hour = (datetime.now().hour + 6) % 23
+    return f"{hour:02d}:00-{hour + 1:02d}:00"
+
+
+def resumed_node(place, member, network, **settings):
     """Return the node of a daemon's command line, in this process."""
     words = member["resume"][3:]
     options = dict(zip(words[::2], words[1::2], strict=True))
@@ -73,6 +80,7 @@ def resumed_node(place, member, network):
         mdns=False,
         upnp=False,
         threads=1,
+        **settings,
     )
     return Node(
         config,

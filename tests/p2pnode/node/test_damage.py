@@ -11,7 +11,7 @@ from p2pnode.storage.runs import read_runs
 from tests.support.commands import command
 from tests.support.errors import raises
 from tests.support.memory_transport import MemoryNetwork
-from tests.support.specimens import assert_same_model, current, files_in, resumed_node
+from tests.support.specimens import assert_same_model, current, files_in, later_today, resumed_node
 from tests.support.waiting import until
 
 SUM = "ledger-checkpoint-*"
@@ -60,7 +60,7 @@ async def test_a_lone_member_resumes_with_its_model(tmp_path, mode, patterns, ho
     place = current(mode).unpack(tmp_path)
     damage(place, patterns, how)
     for _ in range(2):  # The first start must not remove what the second needs.
-        async with resumed_node(place, member, MemoryNetwork()) as node:
+        async with resumed_node(place, member, MemoryNetwork(), active=later_today()) as node:
             exported = await paused_export(node, tmp_path / "out.safetensors")
         assert_same_model(exported, place / member["runs"][-1]["export"], tolerance=2 * SUM_UNIT)
 
@@ -79,7 +79,7 @@ async def test_a_rebuilt_sum_ends_in_the_same_bits_as_the_peers(tmp_path, mode):
         await until(lambda: ann.status().merges and bob.status().merges)
         for node in (ann, bob):
             node.pause(True)
-        await until(lambda: ann.status().ledger.digest == bob.status().ledger.digest)
+        await until(lambda: ann.status().state_digest == bob.status().state_digest is not None)
         assert ann.status().ledger.entries > entries, "the intact history has won"
         exports = [await paused_export(node, node.config.data_dir / "out") for node in (ann, bob)]
     assert_same_model(*exports)
