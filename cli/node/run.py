@@ -30,6 +30,7 @@ from p2pnode.config.invitation import decode
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.ipc.processes import JOIN_VARIABLE
 from p2pnode.node.persistence.last_start import save_start_settings, warn_of_dropped_settings
 from p2pnode.node.reporting.log_handler import StderrHandler, log_to_stderr
 from p2pnode.signals import PARENT_SIGNAL, STOP_SIGNALS, ignore
@@ -137,7 +138,7 @@ def run(
     to resume. Flags apply to one start; put permanent settings in the config file.
     """
     settings = _load_flags(flags, config, os.environ)
-    os.environ.pop("P2PNODE_JOIN", None)  # A tracker's process must not inherit it.
+    os.environ.pop(JOIN_VARIABLE, None)  # A tracker's process must not inherit it.
     signal.signal(PARENT_SIGNAL, signal.default_int_handler)
     if until_stdin_closes:
         stop_when_stdin_closes()

@@ -39,10 +39,10 @@ from p2pnode.recipes.session import SupervisedSession
 from p2pnode.status.evaluation import SwarmEvaluation
 from p2pnode.status.progress import describe_run
 from p2pnode.status.reach import inviter_warning
+from p2pnode.storage.directory import CHOICES_FILE
 from p2pnode.storage.durable import write_atomically
 
 ALONE_DIRECTORY = "alone"
-CHOICES_FILE = "choices.json"
 REPORT_INTERVAL_S = 2.0  # Between two evaluations for `status` while training.
 EVALUATORS_WAIT_S = 120.0
 SCORES_WAIT_S = 10.0  # For the other members' final scores, which may never come.

@@ -279,9 +279,8 @@ def _step_schedule(trainer: Trainer, steps: int) -> Schedule:
 
 
 def _warn_of_local_averages(trainer: Trainer, steps: int) -> None:
-    averaging = getattr(callbacks, "WeightAveraging", ())  # Since Lightning 2.6.
     for callback in trainer.callbacks:
-        if not (isinstance(callback, averaging) and trainer.is_global_zero):
+        if not (isinstance(callback, callbacks.WeightAveraging) and trainer.is_global_zero):
             continue
         if any(callback.should_update(step_idx=step) for step in range(steps or 1)):
             notify(LOCAL_AVERAGE.format(name=type(callback).__name__))

@@ -165,9 +165,6 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         loss = self._take_step_loss()
         if self.swarm is not None:
             self.swarm.step(loss)
-        if self._decides_jointly and args.eval_strategy == "steps":
-            # Older trainers evaluate the last step only if `eval_steps` divides the plan.
-            control.should_evaluate |= state.global_step >= state.max_steps
         self._prepare_model(control, wait=control.should_evaluate and self._decides_jointly)
 
     def on_epoch_end(

@@ -76,10 +76,9 @@ from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.alerts import Alert, AlertLog
 from p2pnode.status.node import NodeReport, NodeState, NodeStatus
-from p2pnode.storage.directory import NEW_RUN_HINT
+from p2pnode.storage.directory import NEW_RUN_HINT, SAMPLES_FILE
 from p2pnode.storage.exports import check_suffix
 from p2pnode.storage.runs import RunState
-from p2pnode.storage.sample_ring import SAMPLES_FILE
 from p2pnode.user_code.task_names import TaskOrName, to_task_spec
 from p2pnode.user_code.workers import refuse_starting_worker
 

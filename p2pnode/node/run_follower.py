@@ -11,7 +11,7 @@ from p2pnode.errors import DiskError, ErrorCode, P2PNodeError, with_hints
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.jobs.job_queue import JobQueue
-from p2pnode.node.persistence.disk_writer import DISK_ERRORS, RETRY_S_MIN
+from p2pnode.node.persistence.disk_writer import DISK_ERRORS, retry_waits
 from p2pnode.node.startup.run_entry import RunEntry
 from p2pnode.notices import printable
 from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace
@@ -103,15 +103,14 @@ class RunFollower:
 
     async def _retry_until_saved(self, checkpoint: Callable[[], Awaitable[None]]) -> None:
         """Only this process may have the final model, so a full disk must not end it."""
-        wait_s = RETRY_S_MIN
-        while True:
+        for attempt, wait_s in enumerate(retry_waits(FINAL_RETRY_S_MAX)):
             try:
-                return await checkpoint()
+                await checkpoint()
+                return
             except (DiskError, *DISK_ERRORS) as error:
-                if wait_s == RETRY_S_MIN:
+                if not attempt:
                     log.error("waiting until the final model can be saved: %s", error)
             await asyncio.sleep(wait_s)
-            wait_s = min(2 * wait_s, FINAL_RETRY_S_MAX)
 
 
 async def until_applied(driver: CoreDriver) -> bool:

@@ -101,12 +101,10 @@ def write_result(
         ConfigError: `out` can't be written.
     """
     weights = _encode(model)
-    weights_digest = sha256(weights).hexdigest()
     files = {
         PREPROCESSING_FILE: f"{json.dumps(description.to_json(), indent=2)}\n".encode(),
         WEIGHTS_FILE: weights,
         ONNX_FILE: description.export_onnx(model),
-        CARD_FILE: _format_card(description, card, weights_digest, blend).encode(),
     }
     if blend is not None:
         files[BLEND_FILE] = _encode(blend)
@@ -115,6 +113,8 @@ def write_result(
     details |= {
         key: _digest(name, files[name]) for name, key in _DIGEST_KEYS.items() if name in files
     }
+    weights_digest = details[_DIGEST_KEYS[WEIGHTS_FILE]]
+    files[CARD_FILE] = _format_card(description, card, weights_digest, blend).encode()
     read_card(out)  # It refuses to replace the model of a newer p2pnode.
     saved = out / WEIGHTS_FILE
     try:

@@ -88,12 +88,12 @@ class Checkpoints:
     def __init__(self, directory: Path, warnings: list[str]) -> None:
         self.directory = directory / DIRECTORY
         self._warnings = warnings
-        self._num_damaged = 0
         if not exists(self.directory):
             durable.create_directory(self.directory)
         self._number = max(map(_number, self.directory.iterdir()), default=0)
+        num_warnings = len(warnings)
         self.newest = self._newest_intact()
-        if self._num_damaged:
+        if len(warnings) > num_warnings:
             warnings.append(self._describe_fallback())
         with suppress(OSError):
             self._remove_old()
@@ -149,7 +149,7 @@ class Checkpoints:
 
     def _describe_fallback(self) -> str:
         if self.newest is None:
-            return "no checkpoint is readable, so training starts over"
+            return "no checkpoint is readable, so the local training starts over"
         number = self.newest.number
         return f"training resumes from checkpoint {number} (after {self.newest.steps:,} steps)"
 
@@ -163,7 +163,6 @@ class Checkpoints:
                 return _verify(self.directory, number)
             except DamagedCheckpointError as error:
                 self._warnings.append(f"{error}{self._quarantine(number)}")
-                self._num_damaged += 1
         return None
 
     def _quarantine(self, number: int) -> str:

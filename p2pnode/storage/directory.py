@@ -35,7 +35,13 @@ LOG_FILE = "node.log"  # The log of a training loop's node.
 SOCKET_FILE = "control.sock"
 BUDGET_FILE = "privacy.txt"  # The noisy steps that a differentially private node has ever taken.
 BAN_FILE = "banned"  # The id of a swarm whose creator has told this member that it is banned.
+SAMPLES_FILE = "samples.ring"
+LAST_START_FILE = "last-start.json"
 RUNS = "runs"  # Holds one directory per run, with the following files.
+RUN_FILE = "run.json"
+ROLLBACK_FILE = "rollback.json"
+EPOCHS_FILE = "epochs"  # The number of epochs in a script's first plan.
+CHOICES_FILE = "choices.json"  # The flags with which `p2pnode train` has begun the run.
 INITIAL_WEIGHTS_FILE = "initial.safetensors"  # They never change once the run has begun.
 METADATA_FILE = "metadata.safetensors"  # Their header, which a task needs to build its model.
 # Initial values of the frozen parameters that a loop changes, such as a target network's.

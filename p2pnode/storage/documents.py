@@ -1,8 +1,8 @@
 """Write and read the small JSON files of a data directory, with a version and a checksum.
 
 Callers only ever see the current version, because `migrations` converts an older document when it
-is read. The file keeps its version until its next write, which is atomic. So no upgrade has a state
-in between, and none needs disk space, a lock or a writable directory.
+is read. The file keeps its version until its next write, which is atomic. So reading an older
+document needs no disk space, no lock and no writable directory.
 """
 
 import json
@@ -13,7 +13,7 @@ from p2pnode import formats
 from p2pnode.formats import FIRST_VERSION, VERSION_KEY, Format
 from p2pnode.storage import durable
 from p2pnode.storage.checksums import add_checksum, remove_checksum
-from p2pnode.storage.directory import BUDGET_FILE, SWARM_KEY_FILE
+from p2pnode.storage.directory import BUDGET_FILE, ROLLBACK_FILE, RUN_FILE, SWARM_KEY_FILE
 from p2pnode.storage.migrations import Document, migrate
 
 
@@ -59,6 +59,6 @@ class DocumentType:
 
 SWARM_KEYS = DocumentType(formats.SWARM_KEYS, SWARM_KEY_FILE, version_key="format")
 PRIVACY_BUDGET = DocumentType(formats.PRIVACY_BUDGET, BUDGET_FILE)
-RUN = DocumentType(formats.RUN, "run.json")
-ROLLBACK = DocumentType(formats.ROLLBACK, "rollback.json")
+RUN = DocumentType(formats.RUN, RUN_FILE)
+ROLLBACK = DocumentType(formats.ROLLBACK, ROLLBACK_FILE)
 CHECKPOINT_NOTE = DocumentType(formats.CHECKPOINT_NOTE, "checkpoints")

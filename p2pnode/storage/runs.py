@@ -22,7 +22,13 @@ from p2pnode.paths import exists, list_directory
 from p2pnode.protocols.wire.messages import NO_ROLLBACK, RollbackOrder, RunKind
 from p2pnode.storage import checkpoints, dated_models, documents, durable
 from p2pnode.storage.database import LEDGER_FILE, STATE_FILE, read_version
-from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE, RUNS
+from p2pnode.storage.directory import (
+    INITIAL_WEIGHTS_FILE,
+    METADATA_FILE,
+    ROLLBACK_FILE,
+    RUN_FILE,
+    RUNS,
+)
 from p2pnode.storage.exports import check_suffix
 from p2pnode.storage.ledger_store import LEDGER_CHECKPOINT_PREFIX
 from p2pnode.storage.metadata import header_with, stored_metadata
@@ -30,8 +36,6 @@ from p2pnode.storage.metadata import header_with, stored_metadata
 if TYPE_CHECKING:
     from p2pnode.protocols.rounds.planned.status import Contribution
 
-RUN_FILE = "run.json"
-ROLLBACK_FILE = "rollback.json"
 BLOBS = "blobs"
 # Besides the current run, this many interrupted or missed runs keep their ledgers.
 INTERRUPTED_RUNS_MAX = 3

@@ -72,12 +72,12 @@ def write_tensors(
         The file's SHA-256, or its seal if it has one, and its size in bytes.
     """
     hasher = sha256()
-    ordered = _widest_first(entries)
+    ordered = sorted(entries, key=lambda entry: -ITEM_BYTES[entry.dtype])
     is_sealed = _SEAL_KEY in metadata
     unsealed = {**metadata, **SEAL} if is_sealed else metadata
 
     def pieces() -> Iterator[Buffer]:
-        for piece in encode_file(ordered, unsealed):
+        for piece in _encode_file(ordered, unsealed):
             hasher.update(piece)
             yield piece
             beat()
@@ -126,9 +126,7 @@ def encode_header(entries: Iterable[Entry], metadata: Mapping[str, str] | None =
     return len(text).to_bytes(8, "little") + text
 
 
-def encode_file(entries: Iterable[Entry], metadata: Mapping[str, str]) -> Iterator[Buffer]:
-    """Yield the bytes of a file in pieces."""
-    ordered = _widest_first(entries)
+def _encode_file(ordered: Sequence[Entry], metadata: Mapping[str, str]) -> Iterator[Buffer]:
     yield encode_header(ordered, metadata)
     for entry in ordered:
         size = 0
@@ -136,10 +134,6 @@ def encode_file(entries: Iterable[Entry], metadata: Mapping[str, str]) -> Iterat
             size += memoryview(piece).nbytes
             yield piece
         assert size == entry.size, f"the size of '{entry.name}' must match its shape"
-
-
-def _widest_first(entries: Iterable[Entry]) -> list[Entry]:
-    return sorted(entries, key=lambda entry: -ITEM_BYTES[entry.dtype])
 
 
 @dataclass(frozen=True, slots=True)

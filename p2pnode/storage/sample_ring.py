@@ -22,7 +22,6 @@ from p2pnode.formats import SAMPLES, VERSION_KEY
 from p2pnode.paths import exists
 from p2pnode.storage import durable
 
-SAMPLES_FILE = "samples.ring"
 HEADER_BYTES = 4096  # A page of its own, so that writing a record can't tear it.
 _NUMBER = struct.Struct("<Q")
 _CHECKSUM = struct.Struct("<I")

@@ -1,8 +1,8 @@
 """Check the versions in a data directory, and upgrade an older directory.
 
-An upgrade changes one thing: the version in `state.db`, in one transaction. Until then, the older
-p2pnode can use the directory as it was. From then on, it refuses the directory, whose documents
-take their current version as they are written; see `documents`.
+An upgrade commits in one transaction, which raises the version in `state.db`. Until then, the older
+p2pnode can use the directory as it was. From then on, it refuses the directory, whose files take
+their current version as they are written; see `documents`.
 """
 
 import json
@@ -14,7 +14,20 @@ from p2pnode import formats
 from p2pnode.formats import VERSION_KEY, Format
 from p2pnode.storage import documents, durable
 from p2pnode.storage.database import LEDGER_FILE, STATE_FILE, read_version
-from p2pnode.storage.directory import BAN_FILE, BUDGET_FILE, KEY_FILE, RUNS, SWARM_KEY_FILE
+from p2pnode.storage.directory import (
+    BAN_FILE,
+    BUDGET_FILE,
+    CHOICES_FILE,
+    EPOCHS_FILE,
+    FROZEN_FILE,
+    KEY_FILE,
+    LAST_START_FILE,
+    ROLLBACK_FILE,
+    RUN_FILE,
+    RUNS,
+    SAMPLES_FILE,
+    SWARM_KEY_FILE,
+)
 from p2pnode.storage.documents import DocumentType
 
 KEPT_SUFFIX = ".before-upgrade"  # Of the copy of a file with a part that was not carried over.
@@ -25,20 +38,20 @@ DATABASES = (STATE_FILE, f"{RUNS}/*/{LEDGER_FILE}")
 DOCUMENTS: Mapping[str, DocumentType] = {
     SWARM_KEY_FILE: documents.SWARM_KEYS,
     BUDGET_FILE: documents.PRIVACY_BUDGET,
-    f"{RUNS}/*/run.json": documents.RUN,
-    f"{RUNS}/*/rollback.json": documents.ROLLBACK,
+    f"{RUNS}/*/{RUN_FILE}": documents.RUN,
+    f"{RUNS}/*/{ROLLBACK_FILE}": documents.ROLLBACK,
     f"{RUNS}/*/checkpoints/*.note": documents.CHECKPOINT_NOTE,
 }
 # From its second version on, each of these must begin with a JSON object that has the version.
 OTHER_FILES: Mapping[str, Format] = {
     KEY_FILE: formats.IDENTITY,
     BAN_FILE: formats.BAN,
-    "samples.ring": formats.SAMPLES,
-    "last-start.json": formats.LAST_START,
+    SAMPLES_FILE: formats.SAMPLES,
+    LAST_START_FILE: formats.LAST_START,
     f"{RUNS}/*/metrics*.jsonl": formats.HISTORY,
-    f"{RUNS}/*/epochs": formats.RUN_DETAIL,
-    f"{RUNS}/*/frozen.json": formats.RUN_DETAIL,
-    f"{RUNS}/*/choices.json": formats.RUN_DETAIL,
+    f"{RUNS}/*/{EPOCHS_FILE}": formats.RUN_DETAIL,
+    f"{RUNS}/*/{FROZEN_FILE}": formats.RUN_DETAIL,
+    f"{RUNS}/*/{CHOICES_FILE}": formats.RUN_DETAIL,
 }
 
 

@@ -51,7 +51,7 @@ def pack_value(value: Any, name: str, tensors: Tensors, depth: int = 0) -> Json:
     if depth > NESTING_MAX:
         raise UnwritableError(f"it is nested more than {NESTING_MAX} deep")
     match value:
-        # Older versions of safetensors have no complex dtype.
+        # Stored as pairs of reals, because safetensors has no complex128.
         case Tensor() if value.is_complex() and value.layout == torch.strided:
             return [
                 "complex",

@@ -8,10 +8,10 @@ from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.records.setup_mode import WAIT_FRACTION, WAIT_STEPS_MIN
 from p2pnode.protocols.rounds.planned.status import MemberProgress
+from p2pnode.storage.directory import EPOCHS_FILE
 from p2pnode.storage.durable import write_atomically
 from p2pnode.storage.runs import FROM_CHECKPOINT_HINT, START_OVER_HINT, Run
 
-EPOCHS_FILE = "epochs"
 WHOLE_PLAN_HINT = "pass the whole run's steps as steps=, and those already taken as resume_step="
 SKIP_HINT = (
     "to skip those steps, resume from a recent checkpoint, or in a plain loop pass "

@@ -21,7 +21,7 @@ from p2pnode.node.persistence.sample_writer import SampleWriter
 from p2pnode.node.scheduling import next_due_time
 from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.status.node import TrainerState
-from p2pnode.storage.sample_ring import SAMPLES_FILE
+from p2pnode.storage.directory import SAMPLES_FILE
 
 log = logging.getLogger(__name__)
 

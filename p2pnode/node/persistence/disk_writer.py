@@ -8,7 +8,7 @@ import asyncio
 import logging
 import sqlite3
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -29,6 +29,14 @@ REFRESH_CONTACTS_S = 3600.0  # Unchanged contacts are saved this often, to updat
 DISK_ERRORS = (OSError, sqlite3.Error)
 
 log = logging.getLogger(__name__)
+
+
+def retry_waits(wait_s_max: float) -> Iterator[float]:
+    """Yield the seconds to wait after each failed write, without end."""
+    wait_s = RETRY_S_MIN
+    while True:
+        yield wait_s
+        wait_s = min(2 * wait_s, wait_s_max)
 
 
 class DiskWriter:
@@ -67,14 +75,12 @@ class DiskWriter:
 
     async def retry_until_written(self, work: Callable[[], None]) -> None:
         """Run `work`, and retry it with exponential backoff while the disk fails."""
-        wait_s = RETRY_S_MIN
-        while True:
+        for wait_s in retry_waits(RETRY_S_MAX):
             try:
                 await self.run(work)
             except DISK_ERRORS as error:
                 self._failing[work] = str(error)
                 await asyncio.sleep(wait_s)
-                wait_s = min(2 * wait_s, RETRY_S_MAX)
             else:
                 self._failing.pop(work, None)
                 return
@@ -114,13 +120,15 @@ class DiskWriter:
 
 async def _wait_for_space(directory: Path) -> None:
     """A start on a full disk would fail, and so abandon the model of an existing store."""
-    wait_s = RETRY_S_MIN
     with suppress(OSError):  # Opening the store reports it.
-        while exists(directory / STATE_FILE) and is_full(directory) and not lock_holder(directory):
-            if wait_s == RETRY_S_MIN:
+        for attempt, wait_s in enumerate(retry_waits(RETRY_S_MAX)):
+            if not (exists(directory / STATE_FILE) and is_full(directory)) or lock_holder(
+                directory
+            ):
+                return
+            if not attempt:
                 log.error("waiting for free disk space: the disk of %s is full", directory)
             await asyncio.sleep(wait_s)
-            wait_s = min(2 * wait_s, RETRY_S_MAX)
 
 
 async def _open_store(executor: ThreadPoolExecutor, directory: Path) -> Store:

@@ -15,11 +15,11 @@ from p2pnode.config.config import Config, config_key
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import toml_value
 from p2pnode.errors import with_hints
+from p2pnode.storage.directory import LAST_START_FILE
 from p2pnode.storage.durable import write_atomically
 
 log = logging.getLogger(__name__)
 
-LAST_START_FILE = "last-start.json"
 # Settings that the data directory itself keeps, once a node is in a swarm.
 KEPT_BY_DIRECTORY = ("data_dir", "join", "swarm", "run")
 HARMLESS = ("log_level", "serve")

@@ -38,7 +38,7 @@ def recover(store: Store, blobs: Blobs, limits: Limits) -> SavedState:
         CORE_STATE.check(saved_state_version(newest.memory), store.checkpoints.path(newest.number))
         try:
             state = decode_saved_state(newest.memory, limits)
-        except ValueError as error:  # The checksum was right, so the limits have been lowered.
+        except ValueError as error:
             store.warnings.append(
                 f"the peer state in the last checkpoint can't be read ({error}); discarding it"
             )

@@ -9,7 +9,7 @@ from torch.nn import functional
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.ipc.messages import BufferReady
 from p2pnode.learning.forward import call_model, evaluating
-from p2pnode.storage.sample_ring import SAMPLES_FILE
+from p2pnode.storage.directory import SAMPLES_FILE
 from p2pnode.tasks.buffer import SampleBuffer
 from p2pnode.tasks.evaluation import autocast
 from p2pnode.tasks.training.local_data import UnrestrictedData

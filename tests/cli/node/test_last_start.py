@@ -8,11 +8,8 @@ import pytest
 
 from p2pnode.config.config import Config
 from p2pnode.config.loading import CONFIG_FILE, load
-from p2pnode.node.persistence.last_start import (
-    LAST_START_FILE,
-    dropped_settings,
-    save_start_settings,
-)
+from p2pnode.node.persistence.last_start import dropped_settings, save_start_settings
+from p2pnode.storage.directory import LAST_START_FILE
 from tests.support.commands import command
 from tests.support.processes import plain_daemon, state_of
 from tests.support.waiting import wait_for

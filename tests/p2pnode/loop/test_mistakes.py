@@ -19,7 +19,7 @@ from p2pnode.errors import ErrorCode
 from p2pnode.node.daemon import run_daemon
 from p2pnode.node.startup import trainer_setup
 from p2pnode.node.trainers.supervisor import TrainerSupervisor
-from p2pnode.storage.sample_ring import SAMPLES_FILE
+from p2pnode.storage.directory import SAMPLES_FILE
 from tests.support.errors import raises
 from tests.support.sensors import feed, readings, sensor_task
 from tests.support.sites import (

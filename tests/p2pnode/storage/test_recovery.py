@@ -132,7 +132,7 @@ def test_warns_and_starts_over_if_all_checkpoints_are_damaged(directory: Path) -
     store.close()
     store = opened(directory)
     assert store.checkpoints.newest is None
-    assert store.warnings[-1] == "no checkpoint is readable, so training starts over"
+    assert store.warnings[-1] == "no checkpoint is readable, so the local training starts over"
     assert len(list(store.checkpoints.directory.glob("*.safetensors.unreadable-*"))) == 2, (
         "they are kept"
     )

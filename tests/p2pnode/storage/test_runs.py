@@ -13,12 +13,11 @@ import pytest
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.storage.checkpoints import Checkpoints, list_checkpoints
-from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE, RUNS
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE, RUN_FILE, RUNS
 from p2pnode.storage.metadata import header_with, stored_metadata
 from p2pnode.storage.runs import (
     BLOBS,
     INTERRUPTED_RUNS_MAX,
-    RUN_FILE,
     Run,
     RunEnd,
     RunState,

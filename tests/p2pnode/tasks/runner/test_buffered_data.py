@@ -12,7 +12,7 @@ from p2pnode.ipc.messages import BufferReady, TrainerSettings
 from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.node.persistence.sample_writer import SampleWriter
 from p2pnode.protocols.api.jobs import TrainModel
-from p2pnode.storage.sample_ring import SAMPLES_FILE
+from p2pnode.storage.directory import SAMPLES_FILE
 from p2pnode.tasks.runner.session import TaskSession
 from tests.support.errors import raises
 from tests.support.learners import flat_parameters, synchronize
