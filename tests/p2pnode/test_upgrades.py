@@ -74,7 +74,7 @@ def output_of(process):
 def test_exports_the_same_models_and_changes_nothing(tmp_path, specimen):
     place = specimen.unpack(tmp_path)
     out = tmp_path / "out.safetensors"
-    for member in specimen.members.values():
+    for member in specimen.nodes:
         directory = place / member["data_dir"]
         before = files_in(directory)
         for run in member["runs"]:
@@ -92,7 +92,7 @@ def test_exports_the_same_models_and_changes_nothing(tmp_path, specimen):
 @pytest.mark.parametrize("specimen", specimens("*"), ids=str)
 def test_reads_the_runs_and_all_of_the_cores_state(tmp_path, specimen):
     place = specimen.unpack(tmp_path)
-    for member in specimen.members.values():
+    for member in specimen.nodes:
         runs = {run.directory.name: run for run in read_runs(place / member["data_dir"])}
         for stored in member["runs"]:
             run = runs[stored["directory"]]

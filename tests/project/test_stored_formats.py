@@ -20,7 +20,7 @@ from tests.golden.shapes import field_counts
 from tests.support.specimens import current, specimens
 
 # Add a line for each new version of the data directory, and never replace one.
-FINGERPRINTS = {4: ""}
+FINGERPRINTS = {4: "b78bcfb37ad72be5"}
 
 # These hold weights, and are checked when they are opened.
 WEIGHTS = ("runs/*/*.safetensors", "runs/*/checkpoints/*.safetensors", "runs/*/models/*")
@@ -63,7 +63,7 @@ def test_each_stored_file_has_a_format(tmp_path):
     patterns = [*upgrade.DATABASES, *upgrade.DOCUMENTS, *upgrade.OTHER_FILES, "config.toml"]
     for name in {each.name for each in specimens("*")}:
         place = current(name).unpack(tmp_path / name)
-        for member in current(name).members.values():
+        for member in current(name).nodes:
             directory = place / member["data_dir"]
             known = {
                 path

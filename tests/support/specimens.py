@@ -30,6 +30,11 @@ class Specimen:
     def members(self):
         return json.loads((SPECIMENS / f"{self}.json").read_bytes())["members"]
 
+    @property
+    def nodes(self):
+        """The members whose data directory is kept. A table model needs none."""
+        return [member for member in self.members.values() if member["data_dir"]]
+
     def unpack(self, place):
         """Put the members' directories and the programs into `place`, and return that."""
         with tarfile.open(SPECIMENS / f"{self}.tar.xz") as archive:

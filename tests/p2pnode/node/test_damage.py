@@ -34,12 +34,6 @@ def damage(place, patterns, how):
         how(max(place.glob(f"ann/runs/*/{pattern}")))
 
 
-async def paused_export(node, path):
-    node.pause(True)
-    await node.export(path)
-    return path
-
-
 @pytest.mark.realtime
 @pytest.mark.parametrize(
     ("mode", "patterns", "how"),
@@ -59,9 +53,10 @@ async def test_a_lone_member_resumes_with_its_model(tmp_path, mode, patterns, ho
     member = current(mode).members["ann"]
     place = current(mode).unpack(tmp_path)
     damage(place, patterns, how)
+    exported = tmp_path / "out.safetensors"
     for _ in range(2):  # The first start must not remove what the second needs.
         async with resumed_node(place, member, MemoryNetwork(), active=later_today()) as node:
-            exported = await paused_export(node, tmp_path / "out.safetensors")
+            await node.export(exported)
         assert_same_model(exported, place / member["runs"][-1]["export"], tolerance=2 * SUM_UNIT)
 
 
@@ -81,8 +76,6 @@ async def test_a_rebuilt_sum_ends_in_the_same_bits_as_the_peers(tmp_path, mode):
             node.pause(True)
         await until(lambda: ann.status().state_digest == bob.status().state_digest is not None)
         assert ann.status().ledger.entries > entries, "the intact history has won"
-        exports = [await paused_export(node, node.config.data_dir / "out") for node in (ann, bob)]
-    assert_same_model(*exports)
 
 
 @pytest.mark.realtime

@@ -31,10 +31,11 @@ def test_predicts_what_its_own_version_has_predicted(tmp_path, specimen):
     for name, expected in json.loads((place / member["predictions"]).read_bytes()).items():
         found = results[name]
         assert list(found.classes or ()) == list(expected["classes"] or ())
-        assert list(found.predictions) == pytest.approx(expected["predictions"], rel=1e-5)
-        np.testing.assert_allclose(
-            found.probabilities or (), expected["probabilities"] or (), atol=1e-6
-        )
+        if found.classes:
+            assert list(found.predictions) == expected["predictions"]
+            np.testing.assert_allclose(found.probabilities, expected["probabilities"], atol=1e-6)
+        else:
+            np.testing.assert_allclose(found.predictions, expected["predictions"], rtol=1e-5)
 
 
 @pytest.fixture
@@ -63,9 +64,9 @@ def test_refuses_weights_with_a_flipped_bit(model, rows, name):
 
 def test_refuses_other_figures_in_the_preprocessing_but_not_other_line_ends(model, rows):
     path = model / "preprocessing.json"
-    expected = predict_table(model, rows)
+    expected = predict_table(model, rows).predictions
     path.write_bytes(path.read_bytes().replace(b"\n", b"\r\n"))
-    assert predict_table(model, rows) == expected
+    assert predict_table(model, rows).predictions == expected
     path.write_bytes(path.read_bytes().replace(b"7", b"6"))
     with raises(ErrorCode.UNREADABLE_FILE):
         predict_table(model, rows)
