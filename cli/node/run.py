@@ -82,6 +82,7 @@ def init(as_json: AsJson = False, **flags: Any) -> None:
     from p2pnode.monitoring.sinks.prometheus import parse_address
     from p2pnode.monitoring.sinks.registry import check_sink_name
     from p2pnode.node.startup.trainer_setup import default_trainer_factory
+    from p2pnode.storage.upgrade import check_versions
 
     # Other variables apply to one process, and must not end up in the file.
     environ = {name: os.environ[name] for name in DIRECTORY_VARIABLES if name in os.environ}
@@ -94,6 +95,7 @@ def init(as_json: AsJson = False, **flags: Any) -> None:
             parse_address(target)
     path = config.data_dir / CONFIG_FILE
     logging.basicConfig(handlers=[StderrHandler()], level=logging.WARNING)
+    check_versions(config.data_dir)
     prepare_directory(config.data_dir)
     peer = peer_id(config.data_dir)
     try:

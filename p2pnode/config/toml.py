@@ -1,5 +1,6 @@
 """Read the TOML of config files, scenarios and flags, within limits on size and depth."""
 
+import re
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,9 @@ from p2pnode.formats import FIRST_VERSION, VERSION_KEY, Format
 FILE_BYTES_MAX = 1 << 20  # Parsing this much takes about a second.
 DEPTH_MAX = 16  # Of tables and arrays. A scenario's arms need five levels.
 KEY_LENGTH_MAX = 200  # Looking for a similar name takes quadratic time.
+# So does parsing a dotted key, in memory too. It must be refused before that.
+_KEY_PART = r"""\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+"""
+_DEEP_KEY = re.compile(f"(?:{_KEY_PART}){{{DEPTH_MAX + 1}}}")
 
 
 def read_toml(path: Path, stored_format: Format) -> tuple[str, dict[str, Any]]:
@@ -56,6 +60,8 @@ def parse_toml(text: str) -> dict[str, Any]:
         ValueError: The text is invalid (`TOMLDecodeError`), or over a limit.
     """
     too_deep = ValueError(f"it is nested more than {DEPTH_MAX} levels deep")
+    if _DEEP_KEY.search(text):
+        raise too_deep
     try:
         document = tomllib.loads(text)
     except RecursionError:

@@ -135,6 +135,13 @@ class Checkpoints:
         self._write_note(checkpoint)
         self.newest = checkpoint
 
+    def salvage_memory(self) -> bytes:
+        """Return the core's state from the newest readable note of a quarantined checkpoint."""
+        for path in sorted(list_directory(self.directory, f"*{_NOTE}.*"), reverse=True):
+            with suppress(OSError, ValueError, KeyError):
+                return bytes.fromhex(documents.CHECKPOINT_NOTE.read(path)["memory"])
+        return b""
+
     def _write_note(self, checkpoint: Checkpoint) -> None:
         note = {
             **asdict(checkpoint),
@@ -171,7 +178,7 @@ class Checkpoints:
         if exists(path := self.path(number)):
             quarantined = durable.quarantine_path(path)
             durable.rename(path, quarantined)
-            clause = f"; it was quarantined as {quarantined.name}"
+            clause = f"; its model was quarantined as {quarantined.name}"
         note = self._note_path(number)
         with suppress(OSError):
             durable.rename(note, durable.quarantine_path(note))
@@ -230,21 +237,18 @@ def list_checkpoints(run_directory: Path) -> list[Checkpoint]:
     return checkpoints
 
 
-def find_last(run_directory: Path) -> Checkpoint:
-    """Return the checkpoint that a run has committed last, after verifying it.
+def find_last(run_directory: Path) -> Checkpoint | None:
+    """Return the checkpoint that a run has committed last, if any, after verifying it.
 
     Raises:
         DamagedCheckpointError: It is damaged, or a start has quarantined it.
-        FileNotFoundError: The run has never had a checkpoint.
     """
     directory = run_directory / DIRECTORY
     last = max(_committed_numbers(directory), default=0)
     for path in filter(durable.is_quarantined, list_directory(directory)):
         if _number(path) > last:
             raise DamagedCheckpointError(f"checkpoint {_number(path)} is damaged and quarantined")
-    if not last:
-        raise FileNotFoundError(f"{run_directory} has no checkpoint")
-    return _verify(directory, last)
+    return _verify(directory, last) if last else None
 
 
 def find_newest_intact(run_directory: Path) -> Checkpoint | None:

@@ -30,7 +30,7 @@ def add_checksum(kind: str, text: str) -> bytes:
 
 def remove_checksum(kind: str, data: bytes) -> str:
     """Reverse `add_checksum`. Raises `ValueError` if the text or the checksum is damaged."""
-    text, _, checksum = data.decode().removesuffix("\n").rpartition("\n")
+    text, _, _ = data.decode().removesuffix("\n").rpartition("\n")
     if add_checksum(kind, text) != data:
-        raise ValueError(f"its checksum is wrong ({checksum[: 2 * CHECKSUM_BYTES]!r})")
+        raise ValueError("its checksum is wrong")
     return text

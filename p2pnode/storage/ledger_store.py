@@ -10,6 +10,7 @@ verified and used without the database.
 
 import sqlite3
 import struct
+from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import astuple, dataclass
@@ -24,7 +25,7 @@ from p2pnode.protocols.wire.entries import PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree, leaf
 from p2pnode.storage import durable
-from p2pnode.storage.database import insert, rows
+from p2pnode.storage.database import Row, insert, rows
 from p2pnode.storage.directory import NEW_RUN_HINT
 from p2pnode.storage.safetensors import read_header
 
@@ -83,8 +84,8 @@ class LedgerStore:
         warnings: Receives a message if that checkpoint is missing or damaged.
 
     Attributes:
-        lost_vector: None unless `load` has found that the run's sum is lost. Then its version
-            vector, which is empty if that is lost too.
+        lost_vector: None unless `load` has found that the run's sum is lost, and that the stored
+            batches can't replace it. Then its version vector, which is empty if that is lost too.
     """
 
     def __init__(self, db: sqlite3.Connection, directory: Path, warnings: list[str]) -> None:
@@ -95,7 +96,7 @@ class LedgerStore:
         self.lost_vector: tuple[PrefixHash, ...] | None = None
         self._current: Digest | None = None
 
-    def load(self, scope: bytes) -> SavedLedger:
+    def load(self, scope: bytes, *, has_checkpoint: bool = False) -> SavedLedger:
         """Return the saved ledger.
 
         If the database names no intact ledger checkpoint, the one with the most entries is used.
@@ -103,14 +104,13 @@ class LedgerStore:
 
         Args:
             scope: The swarm's digest followed by the schema digest.
+            has_checkpoint: True if the run has saved a training checkpoint, and so a sum.
 
         Raises:
             ConfigError: The saved ledger has another scope.
         """
-        if not rows(self._db, "ledger"):
-            with self._db:
-                insert(self._db, "ledger", 1, scope, None, None, b"", b"")
-        [(_, saved_scope, digest, _, vector, bases)] = rows(self._db, "ledger")
+        stored = rows(self._db, "ledger")
+        _, saved_scope, digest, _, vector, bases = stored[0] if stored else _first_row(scope)
         if saved_scope != scope:
             raise ConfigError(
                 f"the ledger in {self._directory} belongs to other initial weights, or to another "
@@ -128,12 +128,18 @@ class LedgerStore:
             others = filter(None, (self._open(path) for path in paths if path != named))
             file = max(others, key=lambda other: other.entries, default=None)
             bases = b""  # They belong to the named checkpoint.
+        self.lost_vector = None
+        if file is None and named is not None:
+            lost_vector = unpack_vector(vector)
+            self.lost_vector = None if _can_replay(lost_vector, batches) else lost_vector
+        elif file is None and has_checkpoint and not stored:
+            self.lost_vector = ()
+        if not stored and self.lost_vector is None:  # Otherwise a kill would hide the loss.
+            with self._db:
+                insert(self._db, "ledger", *_first_row(scope))
         if file is None:
-            was_damaged = list_directory(self._directory, f"{_PATTERN}?*")
-            self.lost_vector = unpack_vector(vector) if named or was_damaged else None
             return SavedLedger(batches=batches)
 
-        self.lost_vector = None
         self._current = file.digest
         current = ledger_checkpoint_path(self._directory, file.digest)
         for path in set(self._directory.glob(f"{LEDGER_CHECKPOINT_PREFIX}*{_SUFFIX}")) - {current}:
@@ -164,6 +170,11 @@ class LedgerStore:
         with self._db:
             for batch in batches:
                 insert(self._db, "batches", *astuple(batch))
+
+    def drop_batches(self) -> None:
+        """Delete all batches, before a sum is written that contains them under another name."""
+        with self._db:
+            self._db.execute("DELETE FROM batches")
 
     def find_missing(self, batches: Iterable[SignedBatch]) -> list[SignedBatch]:
         """Return those of the batches that are not stored."""
@@ -205,6 +216,20 @@ class LedgerStore:
 def retained_ranges(effect: TrimLedger) -> dict[LogId, range]:
     """Return, for each log, the positions at which a batch must begin to be retained."""
     return {base.log: range(base.count, count) for base, count in effect.retained}
+
+
+def _first_row(scope: bytes) -> Row:
+    """Return the row of a ledger that has no checkpoint yet."""
+    return (1, scope, None, None, b"", b"")
+
+
+def _can_replay(vector: Iterable[PrefixHash], batches: Iterable[SignedBatch]) -> bool:
+    """Return True if batches, in the order of their positions, hold all entries of a vector."""
+    counts = Counter[LogId]()
+    for batch in batches:
+        if batch.first == counts[batch.log]:
+            counts[batch.log] += batch.count
+    return all(prefix.count <= counts[prefix.log] for prefix in vector)
 
 
 def _verify(path: Path) -> _IntactFile:

@@ -170,11 +170,14 @@ def last_checkpoint(run: Run) -> checkpoints.Checkpoint:
         FileNotFoundError: The run has no checkpoint.
     """
     checkpoint = checkpoints.find_last(run.directory)
-    if run.is_finished and checkpoint.steps < run.final_steps:
+    steps = checkpoint.steps if checkpoint else 0
+    if run.is_finished and steps < run.final_steps:
         raise checkpoints.DamagedCheckpointError(
             f"the final model in {run.directory} is missing: the run has ended at step "
-            f"{run.final_steps:,}, but its last checkpoint is from step {checkpoint.steps:,}"
+            f"{run.final_steps:,}, but is saved only up to step {steps:,}"
         )
+    if checkpoint is None:
+        raise FileNotFoundError(f"{run.directory} has no checkpoint")
     return checkpoint
 
 
@@ -211,7 +214,7 @@ def read_run(directory: Path) -> Run:
         raise ConfigError(
             f"{path} can't be read ({error})",
             "restore it",
-            "remove it to give up that run",
+            "remove it to give up that run, whose model can then no longer be exported",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None
@@ -325,10 +328,8 @@ def _is_saved(run: Run) -> bool:
     """Return False if only the ledger has the run's last steps, as after a full disk or damage."""
     try:
         last_checkpoint(run)
-    except FileNotFoundError:
-        return not run.final_steps
-    except checkpoints.DamagedCheckpointError:
-        return False
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)  # The run had nothing to save.
     return True
 
 

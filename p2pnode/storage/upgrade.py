@@ -86,7 +86,10 @@ def prepare_upgrade(directory: Path, warnings: list[str]) -> None:
     for path, lost in _find_losses(directory):
         kept = path.with_name(path.name + KEPT_SUFFIX)
         durable.write_atomically(kept, path.read_bytes())
-        warnings.append(f"the upgrade has not carried over {', and '.join(lost)}; {kept} has them")
+        warnings.append(
+            f"the upgrade has not carried over {', and '.join(lost)}; {kept} keeps a copy, "
+            "which p2pnode doesn't need"
+        )
 
 
 def _find_losses(directory: Path) -> Iterator[tuple[Path, list[str]]]:

@@ -303,6 +303,7 @@ def test_every_command_refuses_a_newer_file_as_such(tmp_path, pattern):
         ["export", out],
         ["export", "--list"],
         ["rollback", "1"],
+        ["init"],
         ["invite"],
         ["status"],
         ["peers"],

@@ -4,6 +4,7 @@ Nothing in the run's directory changes, so a requeued job can't replace that mod
 these functions.
 """
 
+from contextlib import suppress
 from dataclasses import replace
 
 import msgspec
@@ -15,8 +16,8 @@ from p2pnode.loop.member import Member
 from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.rounds.planned.status import Contribution
-from p2pnode.storage.checkpoints import Checkpoints
-from p2pnode.storage.runs import TRAIN_AGAIN_HINT, Run, RunEnd
+from p2pnode.storage.checkpoints import checkpoint_path
+from p2pnode.storage.runs import TRAIN_AGAIN_HINT, Run, RunEnd, last_checkpoint
 from p2pnode.storage.safetensors import read_header
 
 
@@ -59,16 +60,12 @@ def serve_if_asked(member: Member) -> None:
 
 
 def _open_final_checkpoint(run: Run) -> CheckpointFile:
-    path = Checkpoints(run.directory, warnings=[]).newest_path
-    checkpoint = None if path is None else CheckpointFile(path)
-    if checkpoint is None or checkpoint.steps < run.final_steps:
-        problem = "was not saved"
-    elif ENDING_STATE_KEY not in checkpoint.state:
-        problem = "is damaged, or was not saved"
-    else:
-        return checkpoint
+    with suppress(OSError):
+        checkpoint = CheckpointFile(checkpoint_path(run.directory, last_checkpoint(run)))
+        if ENDING_STATE_KEY in checkpoint.state:
+            return checkpoint
     raise ConfigError(
-        f"the run '{run.label}' is finished, but its final model {problem}",
+        f"the run '{run.label}' is finished, but its final model is damaged, or was not saved",
         "get it from another member with `p2pnode export`",
         TRAIN_AGAIN_HINT,
         code=ErrorCode.DAMAGED_FILE,

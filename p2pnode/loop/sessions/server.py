@@ -29,7 +29,7 @@ from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.paths import exists
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
-from p2pnode.storage.checkpoints import Checkpoints
+from p2pnode.storage.checkpoints import checkpoint_path, find_newest_intact
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.storage.gradient_terms import terms_entries
 
@@ -165,10 +165,12 @@ class LoopServer:
         return replace(self._context.schema, base=self._context.frozen.digest)
 
     def _fits_run(self, directory: Path) -> bool:
-        path: Path | None = directory / INITIAL_WEIGHTS_FILE
-        if not exists(directory / INITIAL_WEIGHTS_FILE):
-            path = Checkpoints(directory, warnings=[]).newest_path
-        return path is not None and CheckpointFile(path).fits(self._schema_in(directory), "model")
+        path = directory / INITIAL_WEIGHTS_FILE
+        if not exists(path):
+            if (checkpoint := find_newest_intact(directory)) is None:
+                return False
+            path = checkpoint_path(directory, checkpoint)
+        return CheckpointFile(path).fits(self._schema_in(directory), "model")
 
     def _prepare_run(self, request: PrepareRun) -> None:
         schema = self._schema_in(request.directory)

@@ -17,7 +17,7 @@ from p2pnode.protocols.api.saved_state import (
     saved_state_version,
 )
 from p2pnode.protocols.wire.entries import CHAIN_BYTES, PrefixHash, SavedLedger
-from p2pnode.protocols.wire.identity import Identity, author_of, log_id
+from p2pnode.protocols.wire.identity import Identity, log_id
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.store import Store
@@ -34,44 +34,54 @@ def recover(store: Store, blobs: Blobs, limits: Limits) -> SavedState:
     """
     state = EMPTY_SAVED_STATE
     newest = store.checkpoints.newest
-    if newest is not None and newest.memory:
-        CORE_STATE.check(saved_state_version(newest.memory), store.checkpoints.path(newest.number))
+    if memory := newest.memory if newest else store.checkpoints.salvage_memory():
+        CORE_STATE.check(saved_state_version(memory), store.checkpoints.directory)
         try:
-            state = decode_saved_state(newest.memory, limits)
+            state = decode_saved_state(memory, limits)
         except ValueError as error:
             store.warnings.append(
                 f"the peer state in the last checkpoint can't be read ({error}); discarding it"
             )
+    if newest is None:  # The shared model needs these. The rest describes the lost local model.
+        state = SavedState(statistics=state.statistics)
     blobs.clear()
     return state
 
 
-async def recover_ledger(disk: DiskWriter, trainer: TrainerClient, scope: bytes) -> SavedLedger:
+async def recover_ledger(
+    disk: DiskWriter, trainer: TrainerClient, scope: bytes, *, is_resumed: bool
+) -> SavedLedger:
     """Return the saved ledger. If its sum is lost, rebuild that from the newest checkpoint.
 
     The rebuilt sum may differ from the lost one in its last bits, so it must not pass for the same
-    history. It counts as one log of this member, which no peer has. That is a conflict, and the
-    side with less work adopts the other's sum; see `protocols.ledger.history`.
+    history. Its version vector gets one further entry, which no peer has. That is a conflict, and
+    the side with less work adopts the other's sum; see `protocols.ledger.history`.
+
+    Args:
+        disk: The store, with its run open.
+        trainer: The started trainer.
+        scope: See `LedgerStore.load`.
+        is_resumed: False for a new run, which may begin with the checkpoints of another.
 
     Raises:
         P2PNodeError: The ledger belongs to another model, or the sum can't be written.
     """
     store = disk.store
-    saved = await disk.run(partial(store.ledger.load, scope))
-    lost_vector = store.ledger.lost_vector
     checkpoint = store.checkpoints.newest_path
+    load = partial(store.ledger.load, scope, has_checkpoint=is_resumed and checkpoint is not None)
+    saved = await disk.run(load)
+    lost_vector = store.ledger.lost_vector
     if lost_vector is None:
         return saved
     if checkpoint is None:
         store.warnings.append("the shared model is fetched from a peer, or else learned again")
         return saved
 
-    me = Identity(store.seed).peer
-    own_entries = sum(prefix.count for prefix in lost_vector if author_of(prefix.log) == me)
-    log = log_id(me, await disk.run(partial(start_number, store)))
-    vector = (PrefixHash(log, max(1, own_entries), secrets.token_bytes(CHAIN_BYTES)),)
+    log = log_id(Identity(store.seed).peer, await disk.run(partial(start_number, store)))
+    vector = (*lost_vector, PrefixHash(log, 1, secrets.token_bytes(CHAIN_BYTES)))
+    await disk.retry_until_written(store.ledger.drop_batches)
     rebuilt = await trainer.ask(RebuildSum(checkpoint, vector))
-    trim = TrimLedger(vector=vector, retained=())
-    await disk.retry_until_written(partial(store.ledger.trim, trim, (rebuilt.digest, rebuilt.size)))
+    file = (rebuilt.digest, rebuilt.size)
+    await disk.retry_until_written(partial(store.ledger.trim, TrimLedger(vector), file))
     store.warnings.append(f"the shared model was rebuilt from the checkpoint {checkpoint.name}")
-    return await disk.run(partial(store.ledger.load, scope))
+    return await disk.run(load)

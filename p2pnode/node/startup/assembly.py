@@ -352,7 +352,7 @@ class NodeBuilder:
         if may_choose and ready.mode != DEFAULT_MODE:
             self._switch_mode(store, access, ready.mode)
         check_trainer(self._config, ready, is_loop=self._is_loop)
-        ledger = await self._load_ledger(disk, trainer, ready)
+        ledger = await self._load_ledger(disk, entry, trainer, ready)
         return _Services(
             info=info,
             metrics=metrics,
@@ -391,12 +391,17 @@ class NodeBuilder:
         settle(store, access, mode)
 
     async def _load_ledger(
-        self, disk: DiskWriter, trainer: TrainerClient, ready: Ready
+        self, disk: DiskWriter, entry: RunEntry, trainer: TrainerClient, ready: Ready
     ) -> SavedLedger | None:
         if self._config.mode_spec.exchanges_models:
             return None
         scope = swarm_digest(self._config.swarm) + ready.schema_digest
-        return await recover_ledger(disk, trainer, scope)
+        try:
+            return await recover_ledger(disk, trainer, scope, is_resumed=entry.is_resumed)
+        except ConfigError as error:
+            if error.code is ErrorCode.CHECKPOINT_MISMATCH:
+                await entry.check_rebuilt_weights()
+            raise
 
     def _assemble_without_model(
         self,

@@ -516,6 +516,21 @@ class RunEntry:
             log.warning("the run's initial weights did not arrive; starting from the task's own")
         return result is FetchResult.DOWNLOADED
 
+    async def check_rebuilt_weights(self) -> None:
+        """Raise `ConfigError` if the member's own weights have replaced damaged initial weights."""
+        if await asyncio.to_thread(has_intact_weights, self.run):
+            return
+        path = self.run.directory / INITIAL_WEIGHTS_FILE
+        await self._on_disk(partial(durable.unlink, path))
+        raise ConfigError(
+            f"{path} is damaged or missing, and this member can't build it again",
+            "start again while another member is online, which then supplies it",
+            "restore it",
+            "export the model, and begin a run with another name from that",
+            code=ErrorCode.DAMAGED_FILE,
+            subject=str(path),
+        )
+
     async def _fetch(self, *, is_header_only: bool) -> FetchResult:
         if self._transport is None:
             return FetchResult.SAME
@@ -766,7 +781,7 @@ def _copy_checkpoints(source: Run, target: Run) -> None:
 
 def _find_final_model(run: Run) -> Path | None:
     try:
-        return checkpoints.checkpoint_path(run.directory, checkpoints.find_last(run.directory))
+        return checkpoints.checkpoint_path(run.directory, last_checkpoint(run))
     except FileNotFoundError:
         return None
     except checkpoints.DamagedCheckpointError as error:

@@ -20,6 +20,8 @@ MEMORY_BYTES_MAX = 2 << 30
 HOSTILE = {
     "long key": "x" * 900_000 + " = 1",
     "dotted key": "a." * 400_000 + "a = 1",
+    "many dotted keys": "".join(f"k{number}{'.a' * 990} = 1\n" for number in range(520)),
+    "quoted dotted keys": "".join(f"k{number}{'."".a' * 450} = 1\n" for number in range(450)),
     "dotted table": "[" + "a." * 400_000 + "a]",
     "nested arrays": "join = " + "[" * 5000 + "]" * 5000,
     "arrays just too deep": "join = " + "[" * 17 + "]" * 17,

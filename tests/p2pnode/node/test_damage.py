@@ -1,16 +1,21 @@
 """A damaged file costs no model while another copy is intact, and no damaged model is used."""
 
 import os
+import sqlite3
 import subprocess
-from contextlib import suppress
+import sys
+from contextlib import closing, suppress
+from unittest.mock import Mock
 
 import pytest
 
 from p2pnode.errors import ErrorCode
+from p2pnode.storage.ledger_store import LedgerStore
 from p2pnode.storage.runs import read_runs
 from tests.support.commands import command
 from tests.support.errors import raises
 from tests.support.memory_transport import MemoryNetwork
+from tests.support.processes import environment
 from tests.support.specimens import assert_same_model, current, files_in, later_today, resumed_node
 from tests.support.waiting import until
 
@@ -34,6 +39,12 @@ def damage(place, patterns, how):
         how(max(place.glob(f"ann/runs/*/{pattern}")))
 
 
+def compact(place):
+    """Remove the first entries of Ann's ledger, which a long run no longer stores."""
+    with closing(sqlite3.connect(max(place.glob("ann/runs/*/ledger.db")))) as db, db:
+        db.execute("DELETE FROM batches WHERE first = 0")
+
+
 @pytest.mark.realtime
 @pytest.mark.parametrize(
     ("mode", "patterns", "how"),
@@ -43,6 +54,7 @@ def damage(place, patterns, how):
         ("sparse", [SUM], flip),
         ("sparse", [SUM], os.unlink),
         ("sparse", [SUM, "ledger.db"], truncate),
+        ("sparse", [SUM, "ledger.db"], os.unlink),
         ("sparse", ["checkpoints/*.safetensors", "ledger.db"], truncate),
         ("sparse", ["checkpoints/*.note"], flip),
         ("scalars", ["ledger.db"], truncate),
@@ -52,6 +64,7 @@ def damage(place, patterns, how):
 async def test_a_lone_member_resumes_with_its_model(tmp_path, mode, patterns, how):
     member = current(mode).members["ann"]
     place = current(mode).unpack(tmp_path)
+    compact(place)
     damage(place, patterns, how)
     exported = tmp_path / "out.safetensors"
     for _ in range(2):  # The first start must not remove what the second needs.
@@ -65,6 +78,7 @@ async def test_a_lone_member_resumes_with_its_model(tmp_path, mode, patterns, ho
 async def test_a_rebuilt_sum_ends_in_the_same_bits_as_the_peers(tmp_path, mode):
     members = current(mode).members
     place = current(mode).unpack(tmp_path)
+    compact(place)
     damage(place, [SUM], flip)
     network = MemoryNetwork()
     ann, bob = (resumed_node(place, members[name], network) for name in ("ann", "bob"))
@@ -75,7 +89,82 @@ async def test_a_rebuilt_sum_ends_in_the_same_bits_as_the_peers(tmp_path, mode):
         for node in (ann, bob):
             node.pause(True)
         await until(lambda: ann.status().state_digest == bob.status().state_digest is not None)
-        assert ann.status().ledger.entries > entries, "the intact history has won"
+        assert ann.status().ledger.entries > entries, "the history has been kept"
+
+
+@pytest.mark.realtime
+async def test_stored_entries_restore_a_lost_sum_exactly(tmp_path):
+    member = current("private").members["ann"]
+    digests = []
+    for patterns in ([], [SUM]):
+        place = current("private").unpack(tmp_path / str(len(patterns)))
+        damage(place, patterns, flip)
+        async with resumed_node(place, member, MemoryNetwork(), active=later_today()) as node:
+            await node.checkpoint()
+        digests.append(max(place.glob(f"ann/runs/*/{SUM}.safetensors")).name)
+    assert digests[0] == digests[1]
+
+
+@pytest.mark.realtime
+async def test_a_rebuilt_sum_does_not_yield_to_a_peer_that_is_behind(tmp_path):
+    members = current("sparse").members
+    place = current("sparse").unpack(tmp_path)
+    async with resumed_node(place, members["ann"], MemoryNetwork(), on_plateau="continue") as ann:
+        entries = ann.status().ledger.entries
+        await until(lambda: ann.status().ledger.entries > entries + 5)
+    compact(place)
+    damage(place, [SUM], flip)
+    network = MemoryNetwork()
+    ann, bob = (resumed_node(place, members[name], network) for name in ("ann", "bob"))
+    async with bob:
+        bob.pause(True)
+        async with ann:
+            await bob.join(ann.addresses[0])
+            await until(lambda: ann.status().ledger.adoptions or bob.status().ledger.adoptions)
+            assert not ann.status().ledger.adoptions
+
+
+@pytest.mark.realtime
+async def test_a_kill_while_the_sum_is_rebuilt_counts_no_entry_twice(tmp_path, monkeypatch):
+    member = current("sparse").members["ann"]
+    place = current("sparse").unpack(tmp_path)
+    damage(place, [SUM, "ledger.db"], truncate)
+    with monkeypatch.context() as patch:
+        patch.setattr(LedgerStore, "trim", Mock(side_effect=RuntimeError("killed")))
+        with pytest.raises(RuntimeError, match="killed"):
+            await resumed_node(place, member, MemoryNetwork()).start()
+    async with resumed_node(place, member, MemoryNetwork(), active=later_today()) as node:
+        await node.export(tmp_path / "out")
+    assert_same_model(
+        tmp_path / "out", place / member["runs"][-1]["export"], tolerance=2 * SUM_UNIT
+    )
+
+
+@pytest.mark.realtime
+async def test_names_initial_weights_that_it_cannot_build_again(tmp_path):
+    place = current("rollback").unpack(tmp_path)
+    damage(place, ["initial.safetensors"], flip)
+    for _ in range(2):
+        with raises(ErrorCode.DAMAGED_FILE) as caught:
+            await resumed_node(place, current("rollback").members["ann"], MemoryNetwork()).start()
+        assert caught.value.subject.endswith("initial.safetensors")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("continues", [False, True])
+def test_a_script_neither_loads_nor_continues_from_an_older_checkpoint(tmp_path, continues):
+    place = current("script-finished").unpack(tmp_path)
+    damage(place, ["checkpoints/*.note"], os.unlink)
+    script = place / "specimen_script.py"
+    text = script.read_text("utf-8").replace("**options,", f"continue_finished={continues},")
+    script.write_text(text, "utf-8")
+    run = read_runs(place / "ann")[-1].directory
+    before = files_in(run / "checkpoints")
+    words = [sys.executable, script, "ann", "--members=1"]
+    done = subprocess.run(words, cwd=place, env=environment(), capture_output=True, text=True)
+    assert done.returncode
+    assert "final model" in done.stderr.rpartition("ConfigError")[2]
+    assert files_in(run / "checkpoints") == before
 
 
 @pytest.mark.realtime

@@ -18,6 +18,7 @@ from p2pnode.node.persistence.recovery import recover
 from p2pnode.protocols.api.saved_state import SavedState, encode_saved_state
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
+from p2pnode.protocols.wire.messages import SignedRecord
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import FORM_METADATA, Checkpoint, DamagedCheckpointError
 from p2pnode.storage.database import STATE_FILE
@@ -136,6 +137,17 @@ def test_warns_and_starts_over_if_all_checkpoints_are_damaged(directory: Path) -
     assert len(list(store.checkpoints.directory.glob("*.safetensors.unreadable-*"))) == 2, (
         "they are kept"
     )
+
+
+def test_keeps_the_running_statistics_if_all_models_are_damaged(directory: Path) -> None:
+    state = SavedState(statistics=(SignedRecord(b"frozen", bytes(64)),), progress=b"step 100")
+    store = open_store(directory)
+    flip(store.checkpoints.path(checkpoint(store, b"content 1").number))
+    store.checkpoints.replace_memory(encode_saved_state(state))
+    store.close()
+    blobs = Blobs(run_directory(directory) / "blobs", 1 << 30)
+    for _ in range(2):  # The second start finds the note quarantined.
+        assert recover(opened(directory), blobs, LAPTOP) == SavedState(statistics=state.statistics)
 
 
 def test_ignores_uncommitted_checkpoint(directory: Path) -> None:
