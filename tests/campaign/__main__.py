@@ -4,8 +4,9 @@
 
 In turn, seeds draw faults of the `links`, of unlike daemons (`members`), and of `scripts` that call
 `join`. With `--only gradients`, those scripts share their gradients. With `--only aggregation`,
-those daemons add their updates up in the network. A seed takes 5 to 40 CPU seconds. The exit status
-is 1 if a seed fails.
+those daemons add their updates up in the network. With `--only damage`, the scripts find a file of
+their data directory flipped, truncated or removed, after a reboot or before a requeue. A seed takes
+5 to 40 CPU seconds. The exit status is 1 if a seed fails.
 """
 
 import argparse
@@ -32,6 +33,7 @@ DRAWS = {
     "aggregation": members_plan.draw_with_aggregation,
     "scripts": scripts_plan.draw,
     "gradients": scripts_plan.draw_with_gradients,
+    "damage": scripts_plan.draw_with_damage,
 }
 
 IN_TURN = ("links", "members", "scripts")
@@ -46,11 +48,17 @@ def _outcome_of(plan: links_plan.Plan | members_plan.Plan | scripts_plan.Plan) -
     return members_trial.Trial(plan).run()
 
 
+def _incidents_of(outcome: Outcome) -> Sequence[scripts_trial.Incident]:
+    return outcome.incidents if isinstance(outcome, scripts_trial.Outcome) else ()
+
+
 def _run(seed: int, kind: str) -> Outcome:
     plan = DRAWS[kind](seed)
     print(f"seed {seed}, {kind}: {plan}", flush=True)
     outcome = _outcome_of(plan)
     print(f"  accuracy {100 * outcome.accuracy_change:+.1f}")
+    for incident in _incidents_of(outcome):
+        print(f"  {incident}")
     for check, detail in outcome.failures.items():
         print(f"  FAILED {check}: {detail}")
     return outcome
@@ -64,6 +72,9 @@ def _summarize(outcomes: Sequence[Outcome]) -> None:
     print(f"accuracy, in points: median {median(changes):+.1f}, worst {min(changes):+.1f}")
     if factors := [each.bytes_factor for each in outcomes if isinstance(each, links_trial.Outcome)]:
         print(f"bytes: median x {median(factors):.2f}, worst x {max(factors):.2f}")
+    hits = Counter(each.hit.kind for outcome in outcomes for each in _incidents_of(outcome))
+    for kind, count in sorted(hits.items()):
+        print(f"damaged {kind}: {count}")
     print(f"{time.process_time() / len(outcomes):.1f} CPU seconds per seed")
 
 

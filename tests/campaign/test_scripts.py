@@ -4,7 +4,7 @@ import pytest
 
 from tests.campaign.members.plan import Data, Run, Workload
 from tests.campaign.members.trial import Check
-from tests.campaign.scripts.plan import Fault, Kind, Plan, Resuming
+from tests.campaign.scripts.plan import Fault, Kind, Plan, Resuming, draw_with_damage
 from tests.campaign.scripts.trial import Trial
 
 WORKLOAD = Workload(size=3, data=Data.SKEWED, run=Run.PLANNED, seed=0)
@@ -17,6 +17,15 @@ REQUEUE = Fault(kind=Kind.REQUEUE, member=0)
 @pytest.mark.smoke
 def test_members_save_one_good_file_after_a_reboot_and_a_requeue() -> None:
     assert not Trial(Plan(workload=WORKLOAD, faults=(REBOOT, REQUEUE))).run().failures
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [3, 4, 14])  # They have the same workload, and so one reference.
+def test_a_member_with_a_damaged_file_goes_on_or_refuses(seed: int) -> None:
+    plan = draw_with_damage(seed)
+    outcome = Trial(plan).run()
+    assert not outcome.failures
+    assert len(outcome.incidents) == len(plan.faults)
 
 
 @pytest.mark.quality

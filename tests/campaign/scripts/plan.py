@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from tests.campaign.members.plan import WORKLOAD_SEEDS, Data, Run, Workload
+from tests.campaign.scripts.damage import Damage
 
 FAULT_S = (3, 60)  # Some are shorter than the patience, and some are longer.
 
@@ -35,16 +36,21 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
-    """A fault that begins when `member` has taken this fraction of its plan."""
+    """A fault that begins when `member` has taken this fraction of its plan.
+
+    A reboot or a requeue may come with `damage`, which happens while the member is down.
+    """
 
     kind: Kind
     member: int
     position: float = 1.0
     seconds: int = 0
+    damage: Damage | None = None
 
     def __str__(self) -> str:
         time = "" if self.kind is Kind.REQUEUE else f" at {self.position:.0%} for {self.seconds} s"
-        return f"{self.member} {self.kind}{time}"
+        damage = "" if self.damage is None else " with a damaged file"
+        return f"{self.member} {self.kind}{time}{damage}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,6 +105,29 @@ def draw_with_gradients(seed: int) -> Plan:
         for fault in plan.faults
     )
     return replace(plan, faults=tuple(faults), shares_gradients=True)
+
+
+def draw_with_damage(seed: int) -> Plan:
+    """Return a plan in which two members reboot and one is requeued, each with a damaged file.
+
+    Consecutive seeds take the kinds of files in turn, so a few dozen hit all of them.
+    """
+    rng = random.Random(seed)
+    workload = Workload(size=3, data=rng.choice(list(Data)), run=Run.PLANNED, seed=0)
+    requeued, *rebooted = rng.sample(range(workload.size), workload.size)
+    faults = [
+        Fault(
+            kind=Kind.REBOOT,
+            member=member,
+            position=min(1.0, rng.randint(10, 115) / 100),
+            seconds=rng.randint(*FAULT_S),
+            damage=Damage(turn=turn, seed=rng.getrandbits(32)),
+        )
+        for turn, member in enumerate(rebooted, start=len(rebooted) * seed)
+    ]
+    damage = Damage(turn=seed, seed=rng.getrandbits(32))
+    faults.append(Fault(kind=Kind.REQUEUE, member=requeued, damage=damage))
+    return Plan(workload=workload, resuming=rng.choice(list(Resuming)), faults=tuple(faults))
 
 
 def _made_possible(faults: tuple[Fault, ...]) -> tuple[Fault, ...]:

@@ -1,7 +1,7 @@
 """Run one plan, and judge the files that its scripts have saved, and how they have exited.
 
 The reference is the same run without faults. All members are in `min_members`, so no fault may cost
-the run a member's steps.
+the run a member's steps. A member with a damaged file may refuse to start, with a `P2PNodeError`.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ import shutil
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
@@ -18,11 +18,13 @@ import torch
 from safetensors.torch import load, save_file
 
 import p2pnode
+from tests.campaign.members import trial as members_trial
 from tests.campaign.members.plan import PATIENCE_S, RUN_S, Workload
-from tests.campaign.members.trial import Check, Outcome
+from tests.campaign.members.trial import Check
 from tests.campaign.members.workload import held_out, make_task, sites_of
+from tests.campaign.scripts.damage import Damage, Hit
 from tests.campaign.scripts.plan import Fault, Kind, Plan, Resuming
-from tests.virtual.lab import Lab, Machine, run_lab
+from tests.virtual.lab import Lab, Machine, Start, run_lab
 from tests.virtual.stalls import StallWatch
 
 EPOCHS = 5
@@ -35,6 +37,28 @@ RUN_S_MAX = 10 * RUN_S
 MODEL_FILE = "model.safetensors"
 CHECKPOINT_FILE = "checkpoint.pt"
 SAVE_S = 3  # If all lose power sooner after a member has left, they wait for it until `proceed`.
+
+
+@dataclass(slots=True, kw_only=True)
+class Incident:
+    """The damage that a fault has done, and the error with which the next start has refused."""
+
+    fault: Fault
+    hit: Hit
+    refusal: p2pnode.P2PNodeError | None = None
+
+    def __str__(self) -> str:
+        answer = "no refusal"
+        if self.refusal is not None:
+            answer = f"{self.refusal.headline} [{self.refusal.code}]"
+        return f"{self.fault.member} {self.fault.kind}, {self.hit}: {answer}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome(members_trial.Outcome):
+    """Also has an incident for each damaged file."""
+
+    incidents: tuple[Incident, ...]
 
 
 class Trial:
@@ -67,16 +91,22 @@ class Trial:
         self._replays: dict[int, tuple[float, int]] = {}  # Up to which step, and the own entries.
         self._validation_s: dict[int, float] = {}
         self._watch = StallWatch()
+        self._incidents: list[Incident] = []
+        self._refused: set[Start] = set()
 
     def run(self) -> Outcome:
         """Train, and apply all checks."""
         self.train()
         expected = reference_of(self.plan.workload, shares_gradients=self.plan.shares_gradients)
         if self._leaves_at:  # The model forgets that member.
-            return Outcome(failures=self._failures, accuracy_change=0.0)
+            expected = self.accuracy
         if self.accuracy < expected - ACCURACY_LOSS_MAX:
             self._failures[Check.QUALITY] = f"accuracy {self.accuracy:.1%}, not {expected:.1%}"
-        return Outcome(failures=self._failures, accuracy_change=self.accuracy - expected)
+        return Outcome(
+            failures=self._failures,
+            accuracy_change=self.accuracy - expected,
+            incidents=tuple(self._incidents),
+        )
 
     def train(self) -> Lab:
         """Run until all scripts have ended."""
@@ -177,8 +207,35 @@ class Trial:
         await lab.until(lambda: self._steps[fault.member] >= step)
         if fault.kind in (Kind.REQUEUE, Kind.LEAVES):
             await lab.until(lambda: not machine.latest.is_running)
+        if fault.damage is not None:
+            await self._restart_with_damage(fault, fault.damage, lab)
+            return
         with self._watch.fault():
             await self._cause(fault, lab)
+
+    async def _restart_with_damage(self, fault: Fault, damage: Damage, lab: Lab) -> None:
+        """If the member refuses to start, restore the file. The next start must then succeed."""
+        machine = lab.machines[fault.member]
+        with self._watch.fault():
+            machine.kill()
+            incident = Incident(fault=fault, hit=damage.inflict(machine.directory / "node"))
+            self._incidents.append(incident)
+            await asyncio.sleep(fault.seconds)
+            machine.start()
+        start = machine.latest
+        await lab.until(lambda: not start.is_running)
+        if not isinstance(start.error, p2pnode.P2PNodeError):
+            return
+        if start.error.code is p2pnode.ErrorCode.NODE_START_FAILED:
+            return  # The node has raised another exception, which is no refusal.
+        incident.refusal = start.error
+        self._refused.add(start)
+        names_file = start.error.subject == str(incident.hit.path)
+        if fault.kind is Kind.REQUEUE and not names_file:
+            return  # Nobody waits for this member, and the others have the final model.
+        with self._watch.fault():
+            incident.hit.restore()
+            machine.start()
 
     async def _cause(self, fault: Fault, lab: Lab) -> None:
         machine = lab.machines[fault.member]
@@ -258,7 +315,7 @@ class Trial:
 
     def _check_exit(self, machine: Machine) -> None:
         for start in machine.starts:
-            if start.error is not None and not start.is_killed:
+            if start.error is not None and not start.is_killed and start not in self._refused:
                 self._failures[Check.END] = f"{machine.name} has failed: {start.error!r}"
             counted = Counter[str]()  # A machine and its successor have one name.
             for member in start.result.members if start.result else ():
