@@ -7,9 +7,10 @@ from benchmarks import BenchmarkError
 
 ARMS = ("p2pnode", "diloco", "fedavg", "alone", "pooled")
 INTERVAL_STEPS = 30  # Between two averages of DiLoCo and FedAvg.
-# DiLoCo's outer optimizer, as in Douillard et al. 2023, arXiv 2311.08105.
-OUTER_RATE = 0.7
-OUTER_MOMENTUM = 0.9
+# DiLoCo's outer optimizer: the best of three on `quality/gpt11`. Douillard et al. 2023 (arXiv
+# 2311.08105) use 0.7 and 0.9.
+OUTER_RATE = 1.0
+OUTER_MOMENTUM = 0.8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
