@@ -10,8 +10,6 @@ import sys
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from p2pnode.user_code import command_line as _command_line
-
 if TYPE_CHECKING:
     from p2pnode.config.config import Config
     from p2pnode.config.privacy import Private
@@ -187,7 +185,7 @@ if find_spec("p2pnode._bundled") is None:
 
 # Log nothing unless the application configures logging.
 logging.getLogger("p2pnode").addHandler(logging.NullHandler())
-_command_line.move_invitations_to_files()
+importlib.import_module("p2pnode.user_code.command_line").move_invitations_to_files()
 
 
 def __getattr__(name: str) -> Any:

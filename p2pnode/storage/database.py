@@ -9,8 +9,8 @@ Every commit is durable when it returns (write-ahead log, `synchronous=FULL`). A
 A database is opened exclusively. Its log then needs no shared memory, which a network file system
 can't provide. Where there are no locks either, only the data directory's `Lock` protects it.
 
-Source: the SQLite documentation on WAL, on `quick_check` and on how databases get corrupted. In
-particular, a log must only ever be paired with the database that it belongs to.
+Source: the SQLite documentation on WAL, on `integrity_check` and on how databases get corrupted.
+In particular, a log must only ever be paired with the database that it belongs to.
 """
 
 import fcntl
@@ -33,7 +33,7 @@ BUSY_S_MAX = 5.0  # In case a user has the database open in another tool.
 _APPLICATION_ID = 0x70327000
 
 _PEER = "peer BLOB PRIMARY KEY CHECK (length(peer) = 32)"
-# `quick_check` also verifies the CHECK constraints.
+# `integrity_check` also verifies the CHECK constraints.
 _STATE_TABLES: Mapping[str, str] = {
     "peers": (
         f"{_PEER}, addresses TEXT NOT NULL CHECK (json_valid(addresses)), seen REAL NOT NULL, "
@@ -52,7 +52,7 @@ _LEDGER_TABLES: Mapping[str, str] = {
         "id INTEGER PRIMARY KEY CHECK (id = 1), scope BLOB NOT NULL, checkpoint BLOB, "
         "size INTEGER, vector BLOB NOT NULL, bases BLOB NOT NULL"
     ),
-    # Not WITHOUT ROWID: in SQLite 3.40, quick_check reports such a table as damaged if its key
+    # Not WITHOUT ROWID: in SQLite 3.40, the check reports such a table as damaged if its key
     # isn't its first columns (tested)
     "batches": (
         "log BLOB NOT NULL, first INTEGER NOT NULL, count INTEGER NOT NULL, payload BLOB NOT NULL, "
@@ -189,7 +189,7 @@ def _initialize_or_check(db: sqlite3.Connection, path: Path, tables: Mapping[str
         _commit_version(db, *expected.values())
     elif schema != expected:
         raise DamagedError("it has unexpected tables")
-    elif (damage := db.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
+    elif (damage := db.execute("PRAGMA integrity_check(1)").fetchone()[0]) != "ok":
         raise DamagedError(str(damage).replace("\n", " "))
     elif version < DATA_DIRECTORY.version:  # All versions so far have the same tables.
         _commit_version(db)

@@ -46,6 +46,8 @@ START_OVER_HINT = "to start over, stop the scripts at all sites, and then start 
 FROM_CHECKPOINT_HINT = (
     "for a new run from the checkpoint, load only its weights and start at step 0, at all sites"
 )
+# In earlier versions of the data directory, a user gave up a run by removing its record.
+_NEEDS_RECORD_SINCE = 4
 _SLUG_LENGTH_MAX = 40
 _NUMBER = re.compile(r"[0-9]+")
 
@@ -214,15 +216,24 @@ def read_run(directory: Path) -> Run:
         raise ConfigError(
             f"{path} can't be read ({error})",
             "restore it",
-            "remove it to give up that run, whose model can then no longer be exported",
+            f"move {directory} away to give up that run",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None
 
 
 def _read_all(data_dir: Path) -> list[Run]:
-    runs = (read_run(path) for path in list_directory(data_dir / RUNS) if exists(path / RUN_FILE))
+    runs = (read_run(path) for path in list_directory(data_dir / RUNS) if _is_run(path))
     return sorted(runs, key=lambda run: run.order)
+
+
+def _is_run(directory: Path) -> bool:
+    """A run that has saved a model must not vanish with its record."""
+    if exists(directory / RUN_FILE):
+        return True
+    if read_version(directory / LEDGER_FILE) < _NEEDS_RECORD_SINCE:
+        return False
+    return bool(checkpoints.list_checkpoints(directory))
 
 
 def find_run(runs: Sequence[Run], name: str | None) -> Run | None:

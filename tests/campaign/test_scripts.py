@@ -20,7 +20,7 @@ def test_members_save_one_good_file_after_a_reboot_and_a_requeue() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [3, 4, 14])  # They have the same workload, and so one reference.
+@pytest.mark.parametrize("seed", [3, 4, 14, 8, 12, 17])  # The last three have found faults.
 def test_a_member_with_a_damaged_file_goes_on_or_refuses(seed: int) -> None:
     plan = draw_with_damage(seed)
     outcome = Trial(plan).run()

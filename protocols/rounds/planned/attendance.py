@@ -137,6 +137,7 @@ class Attendance:
 
     def observe(self, record: ProgressRecord, now: float, *, made_at: float) -> None:
         """Take note of a new record. Its age is unsigned, so only that of the first counts."""
+        self.banned.pop(record.author, None)  # A damaged disk had only lost its admission.
         member = self.members.get(record.author)
         if member is None or not member.is_heard:
             was_apart = member is not None or not self._has_published

@@ -83,7 +83,7 @@ def test_rendered_file_documents_every_key() -> None:
         if f.name != "data_dir":
             assert f"# {config_key(f.name)} = " in text
             assert f.metadata["doc"].split()[0] in text
-    assert tomllib.loads(text.replace("# swarm =", "swarm =")) == {"swarm": "default"}
+    assert tomllib.loads(text.replace("# swarm =", "swarm =")) == {"version": 1, "swarm": "default"}
 
 
 def test_flags_override_environment_which_overrides_file(

@@ -127,6 +127,7 @@ EXCHANGES: list[tuple[jobs.Request[Any], Any]] = [
     (jobs.Inspect(ONE), jobs.Inspected(VECTOR, jobs.Verdict.SUSPECT, "worse")),
     (jobs.Adopt(ONE, keep=0.5, probation_rounds=8), jobs.Adopted()),
     (m.RestoreSum(ONE, ((ME, 5),)), m.RestoreResult(SAVED)),
+    (m.RebuildSum(Path("/checkpoint"), VECTOR), SAVED),
     (m.RestoreSum(None, (), discard_progress=True), m.RestoreResult(None)),
 ]
 

@@ -119,6 +119,7 @@ def test_store_survives_full_disk(small: Path) -> None:
     directory.mkdir(mode=0o700)
     first_day(directory, told.take)
     store = Store(directory)
+    store.put_note("before", "kept")
     fill(small, "one")
 
     def until_full() -> None:
@@ -130,7 +131,7 @@ def test_store_survives_full_disk(small: Path) -> None:
     store.close()  # checkpoints the write-ahead log, which frees some space
     fill(small, "other")
     with closing(Store(directory)) as store:  # Reading takes no space.
-        assert store.note("note 0") == "x" * 1000
+        assert store.note("before") == "kept"
     for name in ("one", "other"):
         (small / name).unlink()
     assert told.faults(directory) == []

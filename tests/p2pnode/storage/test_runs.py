@@ -34,6 +34,7 @@ from tests.support.errors import raises
 from tests.support.ledger_store import checkpoint_file
 from tests.support.power_cuts import FATES, Disk, Fate, laid_out, logged
 from tests.support.runs import open_store
+from tests.support.specimens import Specimen
 from tests.support.store_scenario import checkpoint
 
 METADATA = Metadata.of({"vocabulary": ["a", "the"]})
@@ -130,16 +131,24 @@ def test_runs_move_with_their_data_directory(data_dir: Path) -> None:
     assert read_runs(moved) == [replace(run, directory=moved / RUNS / run.directory.name)]
 
 
-def test_a_damaged_record_is_refused_and_removing_it_keeps_the_model(data_dir: Path) -> None:
+def test_a_damaged_or_missing_record_is_refused_until_its_run_is_moved(data_dir: Path) -> None:
     run = finished_run(data_dir)
     path = run.directory / RUN_FILE
     path.write_bytes(path.read_bytes().replace(b"old", b"odd"))
     with raises(ErrorCode.UNREADABLE_FILE, str(path)):
         read_runs(data_dir)
     path.unlink()
-    files = files_of(run)
-    assert begin(data_dir, "old").directory != run.directory
-    assert files_of(run) == files
+    with raises(ErrorCode.UNREADABLE_FILE, str(path)):
+        read_runs(data_dir)
+    run.directory.rename(data_dir / "given up")
+    assert read_runs(data_dir) == []
+
+
+def test_a_run_that_was_given_up_before_an_upgrade_stays_so(tmp_path: Path) -> None:
+    data_dir = Specimen(3, "rollback").unpack(tmp_path) / "ann"
+    first, second = read_runs(data_dir)
+    (first.directory / RUN_FILE).unlink()
+    assert read_runs(data_dir) == [second]
 
 
 def test_archiving_keeps_the_final_model_and_the_metadata(data_dir: Path) -> None:
