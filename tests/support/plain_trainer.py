@@ -26,6 +26,7 @@ from p2pnode.ipc.service import Answer, Connection, serve
 from p2pnode.protocols.api.jobs import Merge, Merged, ModelTrained, Request, TrainModel
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES
+from p2pnode.storage.checkpoints import FORM_METADATA
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors
 from p2pnode.user_code.task_names import split_task_spec
 
@@ -137,7 +138,7 @@ def begin(start: Start, connection: Connection) -> Answer:
                 return Evaluation(1.0 + model[0] / 256, 0.5, None, 1, 0.0)
             case WriteCheckpoint(path, metadata):
                 try:
-                    return CheckpointResult(*write(path, metadata, "model."), steps)
+                    return CheckpointResult(*write(path, metadata | FORM_METADATA, "model."), steps)
                 except OSError as error:
                     raise DiskError(
                         f"the checkpoint can't be written to {path.parent}: {error}; make room "

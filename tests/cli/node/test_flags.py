@@ -16,6 +16,7 @@ def test_init_saves_the_flags_of_run(tmp_path: Path) -> None:
     assert command("init", "--data-dir", tmp_path, *flags).returncode == 0
     saved = tomllib.loads((tmp_path / "config.toml").read_text())
     assert saved == {
+        "version": 1,
         "shard_count": 3,
         "steps": 50,
         "open": True,

@@ -20,7 +20,7 @@ from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.status.alerts import AlertCode
-from p2pnode.storage.checkpoints import Checkpoint, Checkpoints
+from p2pnode.storage.checkpoints import FORM_METADATA, Checkpoint, Checkpoints
 from p2pnode.storage.directory import LOOPS
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors
 from tests.support.commands import command
@@ -44,7 +44,9 @@ def node(tmp_path: Path) -> Path:
             add_run(directory, name, end=RunEnd.NONE if name == "last" else RunEnd.LEFT), []
         )
         number, path = checkpoints.next()
-        digest, size = write_tensors(path, [Entry("model.w", "U8", (1,), lambda: [b"w"])], {})
+        digest, size = write_tensors(
+            path, [Entry("model.w", "U8", (1,), lambda: [b"w"])], FORM_METADATA
+        )
         checkpoints.commit(
             Checkpoint(number, digest, size, sequence=1, age=9, steps=steps, schema="", created=0.0)
         )
