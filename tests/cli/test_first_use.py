@@ -22,7 +22,7 @@ from p2pnode.errors import ErrorCode
 from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.node.control import Handler, control_server
 from p2pnode.status.serialization import to_json
-from p2pnode.storage.checkpoints import Checkpoint
+from p2pnode.storage.checkpoints import FORM_METADATA, Checkpoint
 from p2pnode.storage.directory import peer_id
 from p2pnode.storage.lock import Lock
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors
@@ -41,7 +41,7 @@ def alice(tmp_path: Path) -> Path:
     with closing(open_store(tmp_path / "alice")) as store:
         number, path = store.checkpoints.next()
         digest, size = write_tensors(
-            path, [Entry("model.weight", "U8", (3,), lambda: [b"abc"])], {}
+            path, [Entry("model.weight", "U8", (3,), lambda: [b"abc"])], FORM_METADATA
         )
         store.checkpoints.commit(
             Checkpoint(number, digest, size, sequence=1, age=9, steps=7, schema="ab", created=0.0)
