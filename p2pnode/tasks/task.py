@@ -253,9 +253,9 @@ class Task:
         loss: `loss(outputs, targets)` returns the mean over a batch, as a one-element tensor. In
             all modes but `sparse`, use `BalancedCrossEntropy` if the class frequencies differ
             between nodes.
-        optimizer: `optimizer(parameters)` returns an optimizer for the trainable parameters. Hooks
-            that it attaches work as in any training loop. Torch schedulers are refused: use
-            `schedule`.
+        optimizer: `optimizer(parameters)` returns an optimizer for the trainable parameters, or a
+            tuple of optimizers that divide them, such as Muon and AdamW. Hooks that it attaches
+            work as in any training loop. Torch schedulers are refused: use `schedule`.
         batch_size: Samples per batch.
         metric: `metric(outputs, targets)` returns one number for the outputs and targets of all
             test data. Or a `Metric` or `MetricCollection` of torchmetrics. A `p2pnode.Metric` adds
@@ -308,7 +308,7 @@ class Task:
     test_data: Data
     # Both are None only with a reward. Validation then derives a loss, and no optimizer is used.
     loss: Callable[[Any, Any], Tensor] = None  # type: ignore[assignment]
-    optimizer: Callable[[Iterable[nn.Parameter]], Optimizer] = None  # type: ignore[assignment]
+    optimizer: Callable[[Iterable[nn.Parameter]], Optimizer | Sequence[Optimizer]] = None  # type: ignore[assignment]
     batch_size: int = 32
     _: KW_ONLY
     metric: Metric | Callable[[Any, Any], Tensor | float] | None = None

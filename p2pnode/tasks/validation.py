@@ -6,7 +6,8 @@ layers are initialized here, however, so it must run under the initialization se
 
 import math
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
@@ -24,6 +25,7 @@ from p2pnode.learning.forward import call_model
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.tasks.buffer import SampleBuffer
+from p2pnode.tasks.combined_optimizer import combined, needs_closure, parts_of
 from p2pnode.tasks.devices import CPU
 from p2pnode.tasks.evaluation import (
     PRECISIONS,
@@ -472,10 +474,28 @@ def _trial_indices(data: object, count: int) -> list[int]:
     return indices
 
 
+def _check_parts(parts: Sequence[torch.optim.Optimizer]) -> None:
+    """Check that several optimizers can step in turn, on one gradient."""
+    owners = Counter(key for part in parts for key in set(map(id, optimized_by(part))))
+    if max(owners.values()) > 1:
+        raise _invalid(
+            "optimizer",
+            "optimizer returns several optimizers that train the same parameter",
+            "give each parameter to one of them",
+        )
+    for part in parts:
+        if needs_closure(part):
+            raise _invalid(
+                "optimizer",
+                f"{type(part).__name__} evaluates the loss itself, so it can't be combined",
+                "return it alone",
+            )
+
+
 def _try_optimizer(task: Task) -> None:
     """Create and check a throwaway optimizer."""
     try:
-        optimizer = task.optimizer(trained_parameters(task.model))
+        optimizer = combined(task.optimizer(trained_parameters(task.model)))
     except Exception as error:
         raise _invalid("optimizer", f"optimizer failed {failure_location(error)}") from error
     if not isinstance(optimizer, torch.optim.Optimizer):
@@ -487,6 +507,8 @@ def _try_optimizer(task: Task) -> None:
             f"return a torch.optim.Optimizer{hint}",
         )
     check_optimizer(optimizer)
+    if len(parts := parts_of(optimizer)) > 1:
+        _check_parts(parts)
     if problem := describe_outsiders(optimized_by(optimizer), task.model):
         raise _invalid("optimizer", problem, "make them a part of the model")
     if any("initial_lr" in group for group in optimizer.param_groups):

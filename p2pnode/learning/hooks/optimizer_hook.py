@@ -2,7 +2,7 @@
 
 After the step would be too late: each member's Adam scales its gradients differently, so steps that
 cancel do not mean that gradients cancel. For the same reason, the variate is converted into a
-gradient with one number per tensor. That number is known for SGD, RMSprop and the Adam family.
+gradient with one number per tensor. That number is known for SGD, RMSprop, Muon and Adam's family.
 Only parameters with far smaller gradients than their tensor's get less, because an adaptive
 optimizer would turn their correction into far too long steps.
 
@@ -22,7 +22,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.optim import LBFGS, SGD, Adam, AdamW, NAdam, Optimizer, RAdam, RMSprop
+from torch.optim import LBFGS, SGD, Adam, AdamW, Muon, NAdam, Optimizer, RAdam, RMSprop
 
 from p2pnode.learning.checks import check_optimizer
 from p2pnode.learning.hooks.games import GameDetector
@@ -30,7 +30,7 @@ from p2pnode.learning.hooks.step_hook import StepArguments, StepHook, on_gradien
 from p2pnode.learning.running_statistics import GradientClipper, is_frozen
 from p2pnode.protocols.encoding.tensors import State, is_sharded, parameters_of, state_of
 
-KNOWN_OPTIMIZERS = (SGD, RMSprop, Adam, AdamW, NAdam, RAdam)
+KNOWN_OPTIMIZERS = (SGD, RMSprop, Adam, AdamW, NAdam, RAdam, Muon)
 KNOWN_SHARE_MIN = 0.9  # Of the parameters, for `knows_optimizers`.
 # A scheduler's base rate counts as the peak once the rate has reached this fraction of it. Some
 # schedules have a base of 1, and never come near it.
@@ -302,6 +302,18 @@ def _relative_scales(state: dict[str, Tensor], group: _Group) -> Tensor | float:
     return divisors.mul_(AMPLIFICATION_MAX / divisors.mean()).nan_to_num_().clamp_(max=1)
 
 
+def _muon_step_norm(group: _Group, rows: int, columns: int) -> float:
+    """Return the norm of Muon's step at the rate 1, by the group's rule for a matrix's shape."""
+    match group["adjust_lr_fn"]:
+        case "match_rms_adamw":
+            factor = 0.2 * math.sqrt(max(rows, columns))
+        case "spectral_unclamped":
+            factor = math.sqrt(rows / columns)
+        case _:
+            factor = math.sqrt(max(1, rows / columns))
+    return factor * math.sqrt(min(rows, columns))
+
+
 def _gradient_per_step(optimizer: Optimizer, group: _Group, parameter: Tensor) -> Tensor:
     """Return the constant gradient that lowers a parameter by the learning rate in each step.
 
@@ -309,6 +321,9 @@ def _gradient_per_step(optimizer: Optimizer, group: _Group, parameter: Tensor) -
     """
     state = optimizer.state.get(parameter, {})
     scale: Tensor
+    if isinstance(optimizer, Muon):  # It orthogonalizes its momentum, which is a mean gradient.
+        norm: Tensor = state["momentum_buffer"].float().norm()
+        return norm.nan_to_num(posinf=0.0) / _muon_step_norm(group, *parameter.shape)
     if isinstance(optimizer, SGD):
         scale = parameter.new_ones((), dtype=torch.float32)
         if group["momentum"] and group["dampening"] < 1:

@@ -54,6 +54,7 @@ from p2pnode.storage.runs import data_directory_of
 from p2pnode.tasks.adapter import adapt_for_run
 from p2pnode.tasks.balanced import task_for_mode
 from p2pnode.tasks.buffer import buffer_of
+from p2pnode.tasks.combined_optimizer import parts_of
 from p2pnode.tasks.devices import suggesting_cpu
 from p2pnode.tasks.evaluation import resolve_metric, trained_parameters
 from p2pnode.tasks.loading import make
@@ -347,7 +348,7 @@ class TaskSession(Session):
             optimizer = self.local.optimizer
             shared = shared_ids(self.local.model, self.host.names)
             self._setup = Setup(
-                optimizer=type(optimizer).__name__,
+                optimizer=type(parts_of(optimizer)[0]).__name__,
                 rate=base_rate(optimizer, shared),
                 input_scale=self.host.signals.input_scale(shared),
                 classes=self.host.signals.class_names(),

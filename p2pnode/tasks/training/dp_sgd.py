@@ -30,6 +30,7 @@ from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.spsa.parameters import keeping_memory
 from p2pnode.tasks.balanced import without_balancing
 from p2pnode.tasks.buffer import buffer_of
+from p2pnode.tasks.combined_optimizer import combined, parts_of
 from p2pnode.tasks.evaluation import trained_parameters
 from p2pnode.tasks.samples import Batch, SampleError, Samples
 from p2pnode.tasks.task import Task
@@ -75,7 +76,8 @@ def resolve_private(
         )
     trained = trained_parameters(task.model)
     # Trials take steps without noise, which must not remain in the optimizer's state.
-    if task.optimizer(trained) is task.optimizer(trained):
+    first, second = (parts_of(combined(task.optimizer(trained))) for _ in range(2))
+    if not set(first).isdisjoint(second):
         raise _unsupported(
             "optimizer",
             "a private task needs a new optimizer at each call",

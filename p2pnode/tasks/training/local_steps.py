@@ -12,7 +12,6 @@ fault does it repeat its batches with a check after each pass, as a CPU always d
 is out of range makes a CUDA device unusable, so it ends the training process.
 """
 
-import inspect
 import math
 import threading
 from collections.abc import Iterable, Sequence
@@ -31,6 +30,7 @@ from p2pnode.learning.files.packing import Json, Tensors, UnwritableError, pack_
 from p2pnode.learning.forward import call_model
 from p2pnode.protocols.encoding.frozen import FrozenWatch
 from p2pnode.protocols.encoding.tensors import parameters_of, state_of
+from p2pnode.tasks.combined_optimizer import combined, needs_closure
 from p2pnode.tasks.evaluation import autocast, find_nonfinite_samples, trained_parameters
 from p2pnode.tasks.running_statistics import (
     has_finite_statistics,
@@ -131,14 +131,13 @@ class LocalSteps:
     def optimizer(self) -> Optimizer:
         """The optimizer. It is created on first use, so never in `scalars` mode."""
         if self._optimizer is None:
-            self._optimizer = self.task.optimizer(trained_parameters(self.model))
+            self._optimizer = combined(self.task.optimizer(trained_parameters(self.model)))
             self._initial_settings = plain_settings(self._optimizer)
             self._base_rates = {
                 index: copy_rate(group["lr"])
                 for index, group in enumerate(self._optimizer.param_groups)
             }
-            closure = inspect.signature(self._optimizer.step).parameters.get("closure")
-            self._wants_closure = closure is not None and closure.default is inspect.Parameter.empty
+            self._wants_closure = needs_closure(self._optimizer)
             if self._wants_closure and (self.task.accumulate > 1 or self.task.precision == "fp16"):
                 raise ConfigError(
                     f"{type(self._optimizer).__name__} can't be used with accumulate or precision "

@@ -8,6 +8,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from p2pnode.learning.files.packing import Json, Tensors, UnwritableError, pack_value
+from p2pnode.tasks.combined_optimizer import parts_of
 
 
 def copy_rate(rate: Any) -> Any:
@@ -16,8 +17,9 @@ def copy_rate(rate: Any) -> Any:
 
 
 def qualified_name(optimizer: Optimizer) -> str:
-    """Return the module and name of an optimizer's class."""
-    return f"{type(optimizer).__module__}.{type(optimizer).__qualname__}"
+    """Return the module and name of an optimizer's class, or those of its parts."""
+    kinds = map(type, parts_of(optimizer))
+    return " and ".join(f"{kind.__module__}.{kind.__qualname__}" for kind in kinds)
 
 
 def plain_settings(optimizer: Optimizer) -> list[dict[str, Json]]:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.optim import LBFGS, SGD, Adagrad, Adam, AdamW, NAdam, Optimizer, RAdam, RMSprop
+from torch.optim import LBFGS, SGD, Adagrad, Adam, AdamW, Muon, NAdam, Optimizer, RAdam, RMSprop
 from torch.optim.lr_scheduler import LinearLR, OneCycleLR
 from torch.testing import assert_close
 
@@ -95,6 +95,25 @@ def test_a_measured_drift_cancels_the_gradient_that_caused_it(
     assert hook.can_correct
     expected = 0 * SLOPE if isinstance(optimizer, SGD) else ADAPTIVE_REST
     assert_close(model.weight.grad, expected, atol=0.005, rtol=0)
+
+
+@pytest.mark.parametrize("rule", ["original", "match_rms_adamw"])
+@pytest.mark.parametrize("shape", [(8, 32), (32, 8)])
+def test_a_measured_drift_cancels_most_of_muons_gradient(
+    watch: Watch, rule: str, shape: tuple[int, int]
+) -> None:
+    slope = nn.init.orthogonal_(torch.empty(shape))
+    model = nn.Linear(*reversed(shape), bias=False)
+    model.forward = lambda: (model.weight * slope).sum()
+    hook = watch(model)
+    optimizer = Muon(model.parameters(), RATE, weight_decay=0.0, momentum=0.5, adjust_lr_fn=rule)
+    hook.correct(Correction({"weight": train(model, optimizer, steps=30)}))
+
+    train(model, optimizer)
+
+    assert hook.can_correct
+    # Muon's singular values are only roughly 1: from 0.7 to 1.2.
+    assert model.weight.grad.norm() < 0.35 * slope.norm()
 
 
 @pytest.mark.parametrize(

@@ -202,6 +202,20 @@ def test_rejects_an_optimizer_with_tensors_outside_the_model() -> None:
         make(lambda shard: a_task(optimizer=optimizer), Shard(), 0)
 
 
+@pytest.mark.parametrize(
+    "optimizer",
+    [
+        lambda parameters: (torch.optim.SGD(parameters), torch.optim.Adam(parameters[:1])),
+        lambda parameters: (torch.optim.LBFGS(parameters[:1]), torch.optim.SGD(parameters[1:])),
+        lambda parameters: (),
+    ],
+    ids=["a parameter twice", "a closure", "none"],
+)
+def test_rejects_optimizers_that_cannot_step_in_turn(optimizer: Any) -> None:
+    with raises(ErrorCode.INVALID_TASK, "optimizer"):
+        make(lambda shard: a_task(optimizer=optimizer), Shard(), 0)
+
+
 def test_advises_to_convert_float64_data() -> None:
     with raises(ErrorCode.TASK_DATA_MISMATCH) as error:
         make(lambda shard: a_task(train_data=(X.double(), Y)), Shard(), 0)

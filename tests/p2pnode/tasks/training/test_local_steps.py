@@ -1,10 +1,12 @@
 """A training step matches a hand-written loop, and rare faults in the data do not stop it."""
 
+import copy
 import math
 import sys
 import threading
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -15,6 +17,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import Dataset
 
 from p2pnode.ipc.watchdog import Heartbeat
+from p2pnode.learning.files.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.learning.forward import arguments
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
@@ -52,6 +55,43 @@ def moved_by(model: nn.Module, before: Tensor) -> float:
 
 
 # --- gradient processing --------------------------------------------------------------------------
+
+
+def muon_and_adamw(parameters: list[nn.Parameter]) -> tuple[torch.optim.Optimizer, ...]:
+    weight, bias = parameters
+    return torch.optim.Muon([weight], 0.02), torch.optim.AdamW([bias], 0.01)
+
+
+def test_two_optimizers_step_as_in_a_written_loop() -> None:
+    given = task(optimizer=muon_and_adamw, batch_size=300, schedule=lambda age: 0.5)
+    expected = copy.deepcopy(given.model)
+    steps_of(given).learn(5, 0)
+    optimizers = muon_and_adamw(list(expected.parameters()))
+    for optimizer in optimizers:
+        optimizer.param_groups[0]["lr"] *= 0.5
+    for _ in range(5):
+        expected.zero_grad()
+        cross_entropy(expected(given.train_data[0]), given.train_data[1]).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+    # Muon computes in bfloat16, so the order of the samples shows.
+    torch.testing.assert_close(copy_state(given.model), copy_state(expected), atol=1e-3, rtol=0)
+
+
+def test_two_optimizers_resume_from_a_checkpoint(tmp_path: Path) -> None:
+    straight, resumed = (steps_of(task(optimizer=muon_and_adamw)) for _ in range(2))
+    straight.learn(3, 0)
+    tensors: dict[str, Tensor] = {}
+    warnings: list[str] = []
+    state = straight.state_dict("model", tensors, warnings)
+    write_checkpoint(tmp_path / "saved", tensors, {}, {}, lambda: None)
+    resumed.model.load_state_dict(straight.model.state_dict())
+    resumed.skip_to(3)
+    resumed.load_state_dict(CheckpointFile(tmp_path / "saved"), state, warnings)
+    for local in (straight, resumed):
+        local.learn(3, 3)
+    assert torch.equal(copy_state(resumed.model), copy_state(straight.model))
+    assert warnings == []
 
 
 def test_gradients_are_clipped_before_the_step() -> None:
