@@ -20,6 +20,7 @@ from transformers.trainer_callback import CallbackHandler
 
 from p2pnode.integrations.callback import LoopCallback, TrainerClipping, count_samples
 from p2pnode.integrations.schedule import Schedule
+from p2pnode.learning.hooks.unsaved import unsaved
 
 BY_STEPS_HINT = "use the same max_steps and eval_steps at all sites, and evaluate and save by steps"
 SCHEDULE_HINTS = (
@@ -30,7 +31,7 @@ SCHEDULE_HINTS = (
 
 
 class _LossHook:
-    """A forward hook that keeps the last training loss. It is copied and pickled with the model.
+    """A forward hook that keeps the last training loss.
 
     If the `Trainer` computes the loss itself, the outputs hold none.
 
@@ -111,7 +112,8 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
             )
         self._loss_hook = _LossHook()
         self._losses = ()
-        self._hook_handle = model.register_forward_hook(self._loss_hook, with_kwargs=True)
+        handle = model.register_forward_hook(self._loss_hook, with_kwargs=True)
+        self._hook_handle = unsaved(handle)
 
     def _save_and_suspend(self, manager: Any) -> None:
         """Wrap the checkpoint after SIGTERM, of which the trainer notifies no callback."""

@@ -5,8 +5,7 @@ stays in evaluation mode, whatever the script does with its model. It then no lo
 that overshoots, so gradients are clipped.
 """
 
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import groupby
 
@@ -30,7 +29,6 @@ USUAL_NORM_STEPS = 10
 # own data, and later members or new data need more.
 CLIPPED_NORM_STEPS = 50
 _CHECKPOINT_KEY = "pooled_statistics"
-_DISABLED_METHODS = ("train", "reset_running_stats")  # `swa_utils.update_bn` calls both.
 
 
 class RunningStatistics:
@@ -112,7 +110,7 @@ class RunningStatistics:
             if not is_frozen(layer):
                 if self._model.training and not layer.training:
                     self._kept_in_evaluation.add(layer)
-                vars(layer).update({name: _Disabled(layer, name) for name in _DISABLED_METHODS})
+                vars(layer).update(_frozen_methods(layer))
             layer.training = False
 
     def end_round(self) -> bytes:
@@ -138,7 +136,7 @@ class RunningStatistics:
         self._is_released = True
         self._frozen_at = PooledStatistics()
         for layer in filter(is_frozen, self._model.modules()):
-            for name in _DISABLED_METHODS:
+            for name in _frozen_methods(layer):
                 delattr(layer, name)
             layer.training = self._model.training and layer not in self._kept_in_evaluation
 
@@ -180,7 +178,7 @@ def saved_statistics(file: CheckpointFile) -> PooledStatistics:
 
 def is_frozen(layer: nn.Module) -> bool:
     """Return True if `RunningStatistics` keeps `layer` in evaluation mode."""
-    return isinstance(vars(layer).get("train"), _Disabled)
+    return getattr(vars(layer).get("train"), "func", None) is _do_nothing
 
 
 class GradientClipper:
@@ -213,19 +211,24 @@ class GradientClipper:
             self._usual = self._measured
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
-class _Disabled:
-    """Stands in for a method of a frozen layer, and does nothing."""
+def _frozen_methods(layer: nn.Module) -> dict[str, Callable[..., object]]:
+    """Return the methods that a frozen layer replaces. `swa_utils.update_bn` calls two of them."""
+    return {
+        "train": partial(_do_nothing, layer),
+        "reset_running_stats": partial(_do_nothing, layer),
+        "__getstate__": partial(_ordinary_state, layer),
+    }
 
-    layer: nn.Module
-    method: str
 
-    def __call__(self, mode: bool = True) -> nn.Module:
-        return self.layer
+def _do_nothing(layer: nn.Module, mode: bool = True) -> nn.Module:
+    return layer
 
-    def __reduce__(self) -> tuple[object, ...]:
-        """A copy of the model, or a file that holds it, gets the ordinary method."""
-        return partial, (getattr(type(self.layer), self.method), self.layer)
+
+def _ordinary_state(layer: nn.Module) -> dict[str, object]:
+    """A copy of the model, or a file that holds it, gets the ordinary methods."""
+    state = type(layer).__getstate__(layer)  # type: ignore[no-untyped-call]
+    replaced = _frozen_methods(layer)
+    return {name: value for name, value in state.items() if name not in replaced}
 
 
 def _layers_of(model: nn.Module) -> dict[str, _NormBase]:

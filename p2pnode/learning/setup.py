@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from p2pnode.learning.hooks.optimizer_hook import read_rate, scheduled_base_rate
+from p2pnode.learning.hooks.unsaved import unsaved
 from p2pnode.protocols.api.setup import INPUTS_MIN
 from p2pnode.protocols.encoding.tensors import parameters_of
 
@@ -55,10 +56,6 @@ class InputMeter:
         self._first_layer: nn.Module | None = None
         self._squares = 0.0  # The sum of the inputs' mean squares.
 
-    def __reduce__(self) -> tuple[type[InputMeter], tuple[()]]:
-        """A hook is copied and pickled along with its model, but its measurements must not be."""
-        return InputMeter, ()
-
     @property
     def scale(self) -> float:
         """The root mean square of the inputs, or 0 if it is unknown."""
@@ -70,7 +67,7 @@ class InputMeter:
         handles = ExitStack()
         for layer in model.modules():
             if isinstance(layer, _INPUT_LAYERS):
-                handles.enter_context(layer.register_forward_pre_hook(self))
+                handles.enter_context(unsaved(layer.register_forward_pre_hook(self)))
         return handles
 
     def __call__(self, layer: nn.Module, args: tuple[object, ...]) -> None:

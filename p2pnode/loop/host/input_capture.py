@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from p2pnode.learning.forward import map_tensors
+from p2pnode.learning.hooks.unsaved import unsaved
 
 MAX_ATTEMPTS = 10
 NUM_SAMPLES = 32  # With 8, distances between outputs were too noisy (measured).
@@ -20,18 +21,16 @@ class InputCapture:
 
     The hook is installed for one step at a time. It is never installed before the first step,
     because that is when users copy, script and compile their models.
+
+    Attributes:
+        inputs: The captured inputs in the format of a `Task`, or None if there are none.
     """
 
     def __init__(self, model: nn.Module) -> None:
+        self.inputs: object = None
         self._model = model
-        self._hook = _CaptureHook()
         self._handle: RemovableHandle | None = None
         self._attempts = 0
-
-    @property
-    def inputs(self) -> object:
-        """The captured inputs in the format of a `Task`, or None if there are none."""
-        return self._hook.inputs
 
     def after_step(self) -> None:
         """Remove the hook, or install it for the next step if inputs are still missing."""
@@ -40,25 +39,15 @@ class InputCapture:
         elif self.inputs is None and self._attempts < MAX_ATTEMPTS:
             self._attempts += 1
             with suppress(RuntimeError):  # A scripted module does not accept this hook.
-                self._handle = self._model.register_forward_pre_hook(self._hook, with_kwargs=True)
+                handle = self._model.register_forward_pre_hook(self._capture, with_kwargs=True)
+                self._handle = unsaved(handle)
 
     def close(self) -> None:
         if self._handle is not None:
             self._handle.remove()
             self._handle = None
 
-
-class _CaptureHook:
-    """A separate object, because a hook is copied and pickled along with the model."""
-
-    def __init__(self) -> None:
-        self.inputs: object = None
-
-    def __reduce__(self) -> tuple[type[_CaptureHook], tuple[()]]:
-        """Keep the inputs out of files that hold the model."""
-        return _CaptureHook, ()
-
-    def __call__(
+    def _capture(
         self, model: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]
     ) -> None:
         if torch.compiler.is_compiling() or self.inputs is not None:

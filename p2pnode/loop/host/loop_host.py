@@ -44,7 +44,7 @@ class LoopHost(Host):
         self.names = loop.names
         self.optimizers = loop.optimizers
         self.statistics = loop.statistics
-        self.labels = LabelMeter() if budget.is_private else loop.labels
+        self.labels = LabelMeter(None if budget.is_private else loop.last_layer)
         self.validation = None if budget.is_private else LoopValidation(loop, evaluate)
         self.adds_at_once = loop.ranks is None
         self.unshared = loop.unshared.copy()

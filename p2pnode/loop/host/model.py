@@ -15,8 +15,8 @@ from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.model_files import ModelLayout
 from p2pnode.learning.forward import call_model, evaluating, holding
+from p2pnode.learning.hooks.last_layer import LastLayer
 from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
-from p2pnode.learning.label_meter import LabelMeter
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.batch_statistics import using_batch_statistics
@@ -48,7 +48,7 @@ class LoopModel:
         unshared: The tensors that peers never receive. Copy them between two steps.
         statistics: The running statistics that members pool.
         optimizers: Sees the optimizer steps from the first `step` until `end`.
-        labels: Summarizes the classes for the label check.
+        last_layer: Sees the linear layer that the model calls last.
         on_given_up: Called when the local progress is discarded.
         steps: Number of optimizer steps so far.
         thread: The thread that has taken the last step.
@@ -78,7 +78,7 @@ class LoopModel:
         self.unshared = UnsharedTensors(model, names, ranks)
         self.statistics = RunningStatistics(model, buffer_names)
         self.optimizers = OptimizerHook(model, names)
-        self.labels = LabelMeter(model, names)
+        self.last_layer = LastLayer(model, names)
         self.on_given_up: Callable[[], None] = lambda: None
         self.losses = RecentLosses()
         self.steps = 0
@@ -114,8 +114,8 @@ class LoopModel:
         self.has_stepped = True
         if self._sync is None:
             self._capture.after_step()
-        self.labels.resume()
         if not self.has_ended:
+            self.last_layer.resume()
             self._hooks = self._hooks or self.optimizers.install()
         self.parameters.masters.after_step()
         if loss is not None:
@@ -155,7 +155,7 @@ class LoopModel:
         """
         parameters = self.parameters
         self._capture.close()
-        self.labels.close()
+        self.last_layer.close()
         if self._hooks is not None:
             self._hooks.close()
         self._follow_model()

@@ -11,13 +11,13 @@ import inspect
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
-from functools import partial
 from types import FrameType
 from typing import Any
 
 from torch.utils.data import IterableDataset
 
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.learning.hooks.unsaved import unsaved
 from p2pnode.learning.setup import shared_ids
 from p2pnode.loop.link.returning import check_epochs, check_whole_plan
 from p2pnode.loop.member import Member
@@ -311,12 +311,12 @@ class Epochs:
         for layer in loop.model.modules():
             if any(id(value) in shared for value in layer.parameters(recurse=False)):
                 with suppress(RuntimeError):  # A scripted module does not accept this hook.
-                    hook = _StateDictHook(self)
+                    hook = self._on_state_dict
                     handle = layer.register_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
-                    self._hook.enter_context(handle)
+                    self._hook.enter_context(unsaved(handle))
                 return
 
-    def on_state_dict(self) -> None:
+    def _on_state_dict(self, layer: object, prefix: str, keep_vars: bool) -> None:
         """Warn if the script takes local weights without knowing that."""
         member = self._member
         if not member.has_local_weights or member.loop.is_evaluating or self._swap.is_swapped:
@@ -339,18 +339,3 @@ class Epochs:
     def close(self) -> None:
         """Remove the hook from the model."""
         self._hook.close()
-
-
-class _StateDictHook:
-    def __init__(self, epochs: Epochs) -> None:
-        self._epochs = epochs
-
-    def __call__(self, layer: object, prefix: str, keep_vars: bool) -> None:
-        self._epochs.on_state_dict()
-
-    def __reduce__(self) -> tuple[object, ...]:
-        """A copy or a file of the model gets a built-in that ignores these arguments.
-
-        So loading that file does not need p2pnode.
-        """
-        return partial, (slice,)

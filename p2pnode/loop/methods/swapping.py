@@ -139,7 +139,7 @@ class WeightSwap:
         member = self._member
         loop = self._loop
         self.is_used = True
-        loop.labels.pause()  # The script may copy or pickle its model now.
+        loop.last_layer.pause()  # The script may trace or export its model now.
         if not member.has_local_weights:
             self._backup = self._back_up()
             return

@@ -18,7 +18,6 @@ from p2pnode.ipc.calls import CheckSetup
 from p2pnode.learning.checks import check_optimizer, describe_outsiders, optimized_by
 from p2pnode.learning.hooks.optimizer_hook import read_rate
 from p2pnode.learning.hooks.step_hook import StepHook, trains_any
-from p2pnode.learning.label_meter import find_head
 from p2pnode.learning.setup import InputMeter, base_rate, shared_ids
 from p2pnode.learning.traits import names_in_data
 from p2pnode.loop.host.model import LoopModel
@@ -66,12 +65,8 @@ class SetupWatch(StepHook):
             self._report(may_wait=False)
 
     def on_loader(self, loader: object) -> None:
-        """Read the class names of the first training data that have any.
-
-        Without a shared last layer, the members may have classes of their own.
-        """
-        is_due = self._answer is None and not self._is_private
-        if is_due and find_head(self._loop.model, self._loop.names) is not None:
+        """Read the class names of the first training data that have any."""
+        if self._answer is None and not self._is_private:
             with suppress(Exception):  # A property of the user's may fail.
                 self._classes = self._classes or names_in_data(loader)
 
@@ -143,11 +138,13 @@ class SetupWatch(StepHook):
     def _report(self, *, may_wait: bool) -> None:
         self.close()
         if (node := self._waiting.node) is not None:
+            # Without a shared last layer, the members may have classes of their own.
+            has_shared_classes = self._loop.last_layer.shared is not None
             setup = Setup(
                 optimizer=self._optimizer_name,
                 rate=self._rate,
                 input_scale=self._inputs.scale,
-                classes=self._classes,
+                classes=self._classes if has_shared_classes else (),
             )
             self._answer = node.submit(CheckSetup(setup, may_wait=may_wait))
 

@@ -12,6 +12,7 @@ from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.model_files import load_state
 from p2pnode.learning.files.stash import stash
 from p2pnode.learning.forward import remember
+from p2pnode.learning.hooks.last_layer import LastLayer
 from p2pnode.learning.hooks.optimizer_hook import OptimizerHook
 from p2pnode.learning.host import Host
 from p2pnode.learning.label_meter import LabelMeter
@@ -57,7 +58,8 @@ class TaskHost(Host):
         self.names = frozenset(self._parameters)
         self.validation = signals.make_validation(self.holding)
         self.optimizers = OptimizerHook(local.model, self.names)
-        self.labels = LabelMeter(None if signals.is_private else local.model, self.names)
+        self._last_layer = None if signals.is_private else LastLayer(local.model, self.names)
+        self.labels = LabelMeter(self._last_layer)
         self.statistics = RunningStatistics(local.model, buffer_names)
         self._samples = 0
         self.local = local
@@ -107,6 +109,8 @@ class TaskHost(Host):
         self.optimizers.begin_at(self.steps)
         with self.optimizers.install():
             self.local.advance(steps, age)
+        if self._last_layer is not None:
+            self._last_layer.resume()
         if not (self.local.is_interrupted or self.local.is_exhausted):
             self._failed_steps += last_step - self.steps
         # The learner never sees local layers, and no peer could repair them.

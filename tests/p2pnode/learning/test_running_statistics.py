@@ -77,6 +77,7 @@ def test_a_copy_of_a_frozen_model_is_an_ordinary_model(copied: Callable[[Any], A
     model = network()
     frozen(model)
     assert b"p2pnode" not in pickle.dumps(model)
+    assert b"functools" not in pickle.dumps(model), "scanners of model hubs reject that"
     assert copied(model).train()[1].training
     assert not model[1].training
 

@@ -1,7 +1,6 @@
 """A member whose labels are in another order is named, and drops its rounds if it is outvoted."""
 
 import copy
-import pickle
 import time
 import warnings
 from functools import partial
@@ -113,13 +112,10 @@ def test_nothing_is_sent_without_labels_or_with_the_check_off(tmp_path: Path) ->
     statuses = train_all(sites, PLAN // 2)
     assert [each.labels.sees_labels for each in statuses] == [True, False, None]
     assert not any(each.labels.compared for each in statuses)
-    copy.deepcopy(ann.swarm.model)(INPUTS).sum().backward()  # The hook is copied too.
     if hasattr(torch.jit, "script"):  # It is deprecated, and torch 2.16 lacks it.
         with warnings.catch_warnings(action="ignore"):
             for model in (ann.swarm.model, copy.deepcopy(ann.swarm.model)):
                 assert torch.jit.script(model)(INPUTS).shape == (len(INPUTS), 2)
-    with ann.swarm.shared():
-        assert b"p2pnode" not in pickle.dumps(ann.swarm.model[-1])  # type: ignore[index]
     at_once(*(site.finish for site in sites))
     assert not any(layer._forward_hooks for layer in ann.swarm.model.modules())
 

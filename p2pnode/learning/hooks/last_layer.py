@@ -1,0 +1,112 @@
+"""Find the linear layer that a model calls last, and report its inputs and its outputs' gradient.
+
+The order of declaration need not be that of the calls. Nor does the order of the forward calls
+show the layer: a teacher may run afterward, and checkpointing repeats calls in the backward pass.
+So the last layer is the first whose outputs get a gradient.
+"""
+
+from collections.abc import Callable, Collection
+from contextlib import ExitStack, suppress
+from functools import partial
+from weakref import WeakValueDictionary
+
+import torch
+from torch import Tensor, nn
+
+from p2pnode.learning.hooks.unsaved import unsaved
+from p2pnode.protocols.encoding.tensors import parameters_of
+
+SEARCH_STEPS_MAX = 10  # Compiled code never shows its layers.
+
+
+class LastLayer:
+    """Watches a model's last linear layer. Until a step shows it, that is the last declared one.
+
+    Args:
+        model: The model.
+        shared: The names of its shared parameters.
+
+    Attributes:
+        listener: Receives the inputs of each call in training, and the gradient of its outputs.
+    """
+
+    def __init__(self, model: nn.Module, shared: Collection[str]) -> None:
+        self.listener: Callable[[Tensor, Tensor], None] | None = None
+        self._candidates = [layer for layer in model.modules() if isinstance(layer, nn.Linear)]
+        self._layer = self._candidates[-1] if self._candidates else None
+        parameters = parameters_of(model).items()
+        shared_ids = {id(value) for name, value in parameters if name in shared}
+        self._local = {
+            layer
+            for layer in self._candidates
+            if any(each.requires_grad and id(each) not in shared_ids for each in layer.parameters())
+        }
+        self._steps = 0
+        self._hooked: list[nn.Linear] = []
+        self._hooks = ExitStack()
+
+    @property
+    def shared(self) -> nn.Linear | None:
+        """The layer, unless it is trained locally."""
+        return None if self._layer in self._local else self._layer
+
+    def resume(self) -> None:
+        """Watch the next step. Call this between steps."""
+        self._steps += 1
+        if self._steps > SEARCH_STEPS_MAX:
+            self._candidates = []
+        watched = [self._layer] if self._layer is not None and self.listener else []
+        layers = self._candidates or watched
+        if layers != self._hooked:
+            self.pause()
+            self._hooked = layers
+            for layer in layers:
+                _watches[id(layer)] = self
+                self._hooks.enter_context(unsaved(layer.register_forward_hook(_hook)))
+
+    def pause(self) -> None:
+        """Remove the hooks, until the next `resume`."""
+        self._hooks.close()
+        self._hooked = []
+
+    def close(self) -> None:
+        """Watch no more."""
+        self.pause()
+        self._candidates = []
+        self._layer = None
+
+    def on_forward(self, layer: nn.Module, inputs: Tensor, outputs: Tensor) -> None:
+        """Wait for the gradient of a call's outputs."""
+        with suppress(Exception):  # The outputs may be of any kind, or inside `vmap`.
+            if not outputs.requires_grad:
+                return
+            is_heard = layer is self._layer and layer.training and self.listener is not None
+            features = inputs.detach() if is_heard and outputs.dim() == 2 else None
+            hook = partial(self._on_gradient, layer, features)
+            outputs.register_hook(hook)  # type: ignore[no-untyped-call]
+
+    def _on_gradient(
+        self, layer: nn.Linear, features: Tensor | None, gradient: Tensor | None
+    ) -> None:
+        if self._candidates:
+            self._candidates = []
+            self._layer = layer
+        if features is None or gradient is None:
+            return
+        if self.listener is not None and layer is self.shared:
+            self.listener(features, gradient)
+
+
+# By the id of their layers. The hook is a plain function, because a script may pass its model to
+# `torch.jit.script`, which compiles hooks too.
+_watches = WeakValueDictionary[int, LastLayer]()
+
+
+def _hook(layer: nn.Module, args: tuple[Tensor], outputs: Tensor) -> None:
+    if not torch.jit.is_scripting():  # type: ignore[attr-defined]
+        _record(layer, args, outputs)
+
+
+def _record(layer: nn.Module, args: tuple[Tensor, ...], outputs: Tensor) -> None:
+    if args and not torch.compiler.is_compiling() and (watch := _watches.get(id(layer))):
+        watch.on_forward(layer, args[0], outputs)
