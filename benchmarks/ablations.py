@@ -108,10 +108,11 @@ TEXT_PAIR = Workload(
     slowness=[1.0],
 )
 OTHER_OPTIMIZER = Workload(
-    title="disjoint classes, and one site with Adagrad, whose drift can't be corrected",
+    title="disjoint classes, and one site with Adagrad, whose drift is not corrected",
     recipe=replace(epochs.MLP, epochs=5),
     sites=partial(sites.by_class, members=3),
     story=one_site(Start(change_recipe=partial(replace, optimizer=partial(Adagrad, lr=0.02)))),
+    patches={"p2pnode.learning.hooks.optimizer_hook.UNCORRECTED_OPTIMIZERS": (Adagrad,)},
 )
 STALLED_DEVICE = Workload(
     title="open-ended, disjoint classes; one device stands still, and stops early",

@@ -125,3 +125,12 @@ def pytest_collection_finish() -> None:
     """Keep `torch.testing` from importing DTensor and sympy, which takes a second per worker."""
     if torch := sys.modules.get("torch"):
         torch.testing._comparison._HAS_DTENSOR = False
+
+
+@pytest.fixture
+def uncorrected_optimizers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat Adagrad and ASGD like L-BFGS, which needs a closure and is slow."""
+    from torch.optim import ASGD, Adagrad
+
+    name = "p2pnode.learning.hooks.optimizer_hook.UNCORRECTED_OPTIMIZERS"
+    monkeypatch.setattr(name, (Adagrad, ASGD))

@@ -63,7 +63,7 @@ _DRIFT_OBSTACLES = {
     ),
     Drift.UNKNOWN_OPTIMIZER: (
         "this optimizer's gradients can't be corrected",
-        "use SGD, Adam, AdamW, RMSprop or Muon, with dense gradients and an uncompiled step",
+        "use dense gradients, an uncompiled step and a learning rate, and not L-BFGS",
     ),
     Drift.BATCH_STATISTICS: (
         "BatchNorm layers without shared running statistics normalize by each batch",

@@ -132,6 +132,7 @@ def test_members_that_come_after_the_freeze_hold_the_same_statistics() -> None:
         ({"share": lambda name: "running_" not in name}, {}, Drift.BATCH_STATISTICS),
     ],
 )
+@pytest.mark.usefixtures("uncorrected_optimizers")
 def test_nothing_is_frozen_in_vain_and_the_reason_is_stated(
     changes: dict[str, Any], keys: dict[str, Any], drift: Drift
 ) -> None:

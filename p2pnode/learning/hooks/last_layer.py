@@ -75,7 +75,7 @@ class LastLayer:
         self._candidates = []
         self._layer = None
 
-    def on_forward(self, layer: nn.Module, inputs: Tensor, outputs: Tensor) -> None:
+    def on_forward(self, layer: nn.Linear, inputs: Tensor, outputs: Tensor) -> None:
         """Wait for the gradient of a call's outputs."""
         with suppress(Exception):  # The outputs may be of any kind, or inside `vmap`.
             if not outputs.requires_grad:
@@ -102,11 +102,11 @@ class LastLayer:
 _watches = WeakValueDictionary[int, LastLayer]()
 
 
-def _hook(layer: nn.Module, args: tuple[Tensor], outputs: Tensor) -> None:
+def _hook(layer: nn.Linear, args: tuple[Tensor], outputs: Tensor) -> None:
     if not torch.jit.is_scripting():  # type: ignore[attr-defined]
         _record(layer, args, outputs)
 
 
-def _record(layer: nn.Module, args: tuple[Tensor, ...], outputs: Tensor) -> None:
+def _record(layer: nn.Linear, args: tuple[Tensor, ...], outputs: Tensor) -> None:
     if args and not torch.compiler.is_compiling() and (watch := _watches.get(id(layer))):
         watch.on_forward(layer, args[0], outputs)

@@ -2,9 +2,9 @@
 
 After the step would be too late: each member's Adam scales its gradients differently, so steps that
 cancel do not mean that gradients cancel. For the same reason, the variate is converted into a
-gradient with one number per tensor. That number is known for SGD, RMSprop, Muon and Adam's family.
-Only parameters with far smaller gradients than their tensor's get less, because an adaptive
-optimizer would turn their correction into far too long steps.
+gradient with one number per tensor. That number is known for SGD, RMSprop and Adam's family, and
+measured for any other optimizer. Only parameters with far smaller gradients than their tensor's get
+less, because an adaptive optimizer would turn their correction into far too long steps.
 
 The hook runs after clipping, accumulation and the noise of a privacy budget, and needs no result
 from a GPU. Source: `protocols.sparse.drift`.
@@ -19,18 +19,21 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from numbers import Real
 from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch import Tensor, nn
-from torch.optim import LBFGS, SGD, Adam, AdamW, Muon, NAdam, Optimizer, RAdam, RMSprop
+from torch.optim import LBFGS, SGD, Adam, AdamW, NAdam, Optimizer, RAdam, RMSprop
 
 from p2pnode.learning.checks import check_optimizer
 from p2pnode.learning.hooks.games import GameDetector
+from p2pnode.learning.hooks.scale_meter import ScaleMeter
 from p2pnode.learning.hooks.step_hook import StepArguments, StepHook, on_gradients
 from p2pnode.learning.running_statistics import GradientClipper, is_frozen
 from p2pnode.protocols.encoding.tensors import State, is_sharded, parameters_of, state_of
 
-KNOWN_OPTIMIZERS = (SGD, RMSprop, Adam, AdamW, NAdam, RAdam, Muon)
+KNOWN_OPTIMIZERS = (SGD, RMSprop, Adam, AdamW, NAdam, RAdam)
+UNCORRECTED_OPTIMIZERS = (LBFGS,)  # Its line search needs the true gradient.
 KNOWN_SHARE_MIN = 0.9  # Of the parameters, for `knows_optimizers`.
 # A scheduler's base rate counts as the peak once the rate has reached this fraction of it. Some
 # schedules have a base of 1, and never come near it.
@@ -51,7 +54,7 @@ class Correction:
 
     Attributes:
         drift: How far a step at the highest learning rate drifts, in each parameter's shape.
-        scales: Caches `_gradient_per_step` for the round.
+        scales: Caches the gradient per step of each parameter for the round.
     """
 
     drift: State = field(default_factory=dict)
@@ -78,7 +81,9 @@ class OptimizerHook(StepHook):
         self._has_batch_statistics = False
         self._clippers: dict[str, GradientClipper] = defaultdict(GradientClipper)
         self._norms_of_steps: dict[str, list[Tensor]] = defaultdict(list)
-        self._current: int | None = None  # The id of the optimizer that is in a step.
+        self._current: Optimizer | None = None  # The innermost that is in a step.
+        self._wrappers = WeakSet[Optimizer]()  # Another optimizer takes their steps.
+        self._meters = WeakKeyDictionary[Optimizer, dict[str, ScaleMeter]]()
         self._games = GameDetector()
         self._after_lbfgs: State = {}  # The parameters after their last step of L-BFGS.
         self.follow_model()
@@ -128,7 +133,7 @@ class OptimizerHook(StepHook):
         size = 0
         for name, scale in list(self.correction.scales.items()):
             if peak_rate := self._peak_rates.get(name):
-                totals.append(scale.abs() * (self.parameters[name].numel() / peak_rate))
+                totals.append(scale * (self.parameters[name].numel() / peak_rate))
                 size += self.parameters[name].numel()
         if not size:
             return 0.0
@@ -152,10 +157,12 @@ class OptimizerHook(StepHook):
     ) -> StepArguments | None:
         """Correct the gradients, or return the step's arguments with a closure that does so."""
         # A subclass that calls its parent's step runs the hooks twice.
-        if self._current == id(optimizer) or not any(self._trained_by(optimizer)):
+        if self._current is optimizer or not any(self._trained_by(optimizer)):
             return None
         check_optimizer(optimizer)
-        self._current = id(optimizer)
+        if self._current is not None:
+            self._wrappers.add(self._current)
+        self._current = optimizer
         self._follow_warm_up(optimizer)
         if _can_restart(optimizer) and self._have_moved(optimizer):
             optimizer.state.clear()
@@ -163,10 +170,13 @@ class OptimizerHook(StepHook):
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Record that a step has ended."""
-        if self._current != id(optimizer):  # Also for a wrapper whose inner optimizer has stepped.
+        if self._current is not optimizer:  # Also for a wrapper whose inner optimizer has stepped.
             return
         self._current = None
-        if not isinstance(optimizer, KNOWN_OPTIMIZERS):  # It may have replaced a known optimizer.
+        self._wrappers.discard(optimizer)  # A step that has raised may have looked like that.
+        for meter in self._meters.get(optimizer, {}).values():
+            meter.after_step()
+        if not _has_scale(optimizer):  # It may have replaced an optimizer that has one.
             for name, _, _ in self._trained_by(optimizer):
                 self._peak_rates.pop(name, None)
                 self.corrected.discard(name)
@@ -203,7 +213,8 @@ class OptimizerHook(StepHook):
         loss_scale = getattr(optimizer, "grad_scale", None)
         if not isinstance(optimizer, LBFGS):  # Its line search needs the true gradient.
             self._measure_and_clip(trained, loss_scale)
-        if not isinstance(optimizer, KNOWN_OPTIMIZERS):
+        is_known = isinstance(optimizer, KNOWN_OPTIMIZERS)
+        if not (is_known or (_has_scale(optimizer) and optimizer not in self._wrappers)):
             return
         correction = self.correction
         for name, parameter, group in trained:
@@ -211,22 +222,35 @@ class OptimizerHook(StepHook):
             is_sparse = gradient is not None and gradient.is_sparse
             if is_sparse or is_sharded(parameter) or _is_for_graphs(group):
                 continue
+            if gradient is None and not is_known:
+                continue  # The optimizer may not use gradients at all.
             peak_rate = self._update_peak_rate(name, optimizer, group)
             if gradient is None or not peak_rate:
                 continue
             self.corrected.add(name)
             if name not in correction.drift:
                 continue
-            if not (isinstance(optimizer, SGD) or optimizer.state.get(parameter)):
-                continue  # An adaptive optimizer has no scale before its first step.
-            if name not in correction.scales:
-                correction.scales[name] = _gradient_per_step(optimizer, group, parameter)
-            scale = correction.scales[name].to(gradient.device)
-            scale = scale if loss_scale is None else scale * loss_scale.to(gradient.device)
-            drift = correction.drift[name].to(gradient.device)
-            correction.drift[name] = drift  # One upload per round, if the model has been moved.
-            scale = scale * _relative_scales(optimizer.state.get(parameter, {}), group)
-            gradient.detach().addcmul_(drift, scale, value=1 / peak_rate)
+            meter = None if is_known else self._meter_of(optimizer, name, parameter)
+            scale = correction.scales.get(name)
+            if scale is None:
+                scale = meter.scale if meter else _gradient_per_step(optimizer, group, parameter)
+            if scale is not None:
+                correction.scales[name] = scale
+                scale = scale.to(gradient.device)
+                scale = scale if loss_scale is None else scale * loss_scale.to(gradient.device)
+                drift = correction.drift[name].to(gradient.device)
+                correction.drift[name] = drift  # One upload per round, if the model has moved.
+                scale = scale * _relative_scales(optimizer.state.get(parameter, {}), group, drift)
+                sign = -1 if group.get("maximize") else 1
+                gradient.detach().addcmul_(drift, scale, value=sign / peak_rate)
+            if meter:
+                meter.before_step(gradient, read_rate(group["lr"]), loss_scale)
+
+    def _meter_of(self, optimizer: Optimizer, name: str, parameter: Tensor) -> ScaleMeter:
+        meters = self._meters.setdefault(optimizer, {})
+        if name not in meters or not meters[name].fits(parameter):
+            meters[name] = ScaleMeter(parameter)
+        return meters[name]
 
     def _measure_and_clip(
         self, trained: list[tuple[str, Tensor, _Group]], loss_scale: Tensor | None
@@ -282,6 +306,12 @@ def _constructed_rate(optimizer: Optimizer) -> float:
     return read_rate(optimizer.defaults.get("lr")) if len(rates) == 1 else 0.0
 
 
+def _has_scale(optimizer: Optimizer) -> bool:
+    rates = (group.get("lr") for group in optimizer.param_groups)
+    has_rates = all(isinstance(rate, Real | Tensor) for rate in rates)
+    return has_rates and not isinstance(optimizer, UNCORRECTED_OPTIMIZERS)
+
+
 def _can_restart(optimizer: Optimizer) -> bool:
     is_lbfgs = isinstance(optimizer, LBFGS)
     return is_lbfgs and optimizer.param_groups[0]["max_iter"] >= RESTART_ITERATIONS_MIN
@@ -293,41 +323,31 @@ def _is_for_graphs(group: _Group) -> bool:
     return bool(group.get("capturable")) or (isinstance(rate, Tensor) and not rate.is_cpu)
 
 
-def _relative_scales(state: dict[str, Tensor], group: _Group) -> Tensor | float:
+def _relative_scales(state: dict[str, Any], group: _Group, drift: Tensor) -> Tensor | float:
     """Return the factor on each parameter's correction that keeps it to `AMPLIFICATION_MAX`."""
     moments = state.get("exp_avg_sq", state.get("square_avg"))
-    if moments is None:
+    if not (isinstance(moments, Tensor) and isinstance(group.get("eps"), Real)):
         return 1.0
+    if (moments.shape, moments.device) != (drift.shape, drift.device):
+        return 1.0  # They are factored, or offloaded.
     divisors: Tensor = moments.float().sqrt().add_(group["eps"])
     return divisors.mul_(AMPLIFICATION_MAX / divisors.mean()).nan_to_num_().clamp_(max=1)
 
 
-def _muon_step_norm(group: _Group, rows: int, columns: int) -> float:
-    """Return the norm of Muon's step at the rate 1, by the group's rule for a matrix's shape."""
-    match group["adjust_lr_fn"]:
-        case "match_rms_adamw":
-            factor = 0.2 * math.sqrt(max(rows, columns))
-        case "spectral_unclamped":
-            factor = math.sqrt(rows / columns)
-        case _:
-            factor = math.sqrt(max(1, rows / columns))
-    return factor * math.sqrt(min(rows, columns))
-
-
-def _gradient_per_step(optimizer: Optimizer, group: _Group, parameter: Tensor) -> Tensor:
+def _gradient_per_step(optimizer: Optimizer, group: _Group, parameter: Tensor) -> Tensor | None:
     """Return the constant gradient that lowers a parameter by the learning rate in each step.
 
-    The result has shape (). It is 0 if the optimizer's state is unknown or has overflowed.
+    The result has shape (). It is 0 if the optimizer's state is unknown or has overflowed. An
+    adaptive optimizer has none before its first step.
     """
     state = optimizer.state.get(parameter, {})
     scale: Tensor
-    if isinstance(optimizer, Muon):  # It orthogonalizes its momentum, which is a mean gradient.
-        norm: Tensor = state["momentum_buffer"].float().norm()
-        return norm.nan_to_num(posinf=0.0) / _muon_step_norm(group, *parameter.shape)
     if isinstance(optimizer, SGD):
         scale = parameter.new_ones((), dtype=torch.float32)
         if group["momentum"] and group["dampening"] < 1:
             scale /= 1 - group["dampening"]
+    elif not state:
+        return None
     elif "square_avg" in state:
         scale = state["square_avg"].sqrt().mean(dtype=torch.float32) + group["eps"]
     elif "exp_avg_sq" in state:
@@ -337,5 +357,4 @@ def _gradient_per_step(optimizer: Optimizer, group: _Group, parameter: Tensor) -
         scale = state["exp_avg_sq"].sqrt().mean(dtype=torch.float32) / bias + group["eps"]
     else:
         scale = parameter.new_zeros((), dtype=torch.float32)
-    sign = -1 if group.get("maximize") else 1
-    return scale.nan_to_num(posinf=0.0) * float(sign * (1 - group.get("momentum", 0.0)))
+    return scale.nan_to_num(posinf=0.0) * float(1 - group.get("momentum", 0.0))

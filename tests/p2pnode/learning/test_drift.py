@@ -275,14 +275,25 @@ def test_false_step_counts_do_not_inflate_the_usual_steps() -> None:
     assert error(members) < 3 * ERROR_MAX
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("kind", "rate"), [(torch.optim.Adagrad, 0.1), (torch.optim.Muon, 0.02)])
+def test_members_with_a_measured_scale_stay_at_the_pooled_optimum(kind: type, rate: float) -> None:
+    members = different(3, optimizer=partial(kind, lr=rate))
+    train(members, 500)
+    assert states(members) == {Drift.CORRECTED}
+    assert error(members) < 2 * ERROR_MAX
+
+
 @pytest.mark.slow
-def test_members_with_an_unknown_optimizer_keep_the_outer_step() -> None:
+@pytest.mark.usefixtures("uncorrected_optimizers")
+def test_members_that_cannot_correct_keep_the_outer_step() -> None:
     members = different(2, optimizer=partial(torch.optim.Adagrad, lr=0.1))
     train(members, 100)
     assert states(members) == {Drift.UNKNOWN_OPTIMIZER}
 
 
 @pytest.mark.quality
+@pytest.mark.usefixtures("uncorrected_optimizers")
 def test_an_outvoted_member_that_cannot_correct_does_not_outweigh_the_others() -> None:
     members = [*different(3), Member(3, 3, optimizer=partial(torch.optim.ASGD, lr=0.02))]
     train(members, 200)

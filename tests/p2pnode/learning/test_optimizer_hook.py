@@ -1,4 +1,4 @@
-"""A correction cancels the drift that it states, with any known optimizer and in any loop."""
+"""A correction cancels the drift that it states, with any optimizer and in any loop."""
 
 import math
 import weakref
@@ -11,12 +11,13 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.optim import LBFGS, SGD, Adagrad, Adam, AdamW, Muon, NAdam, Optimizer, RAdam, RMSprop
+from torch.optim import LBFGS, SGD, Adam, AdamW, Muon, NAdam, Optimizer, RAdam, RMSprop
 from torch.optim.lr_scheduler import LinearLR, OneCycleLR
 from torch.testing import assert_close
 
 from p2pnode.learning.hooks.games import GAME_TURNS, TURN_STEPS_MAX
 from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
+from p2pnode.learning.hooks.scale_meter import STEPS_MIN
 from p2pnode.learning.sharing import select_shared
 from p2pnode.protocols.encoding.tensors import state_of
 from tests.support.gpu import gpu_process, record_traffic
@@ -32,6 +33,19 @@ Watch = Callable[..., OptimizerHook]
 class Subclass(SGD):
     def step(self, closure: Any = None) -> Any:
         return super().step(closure)
+
+
+class Signs(Optimizer):
+    """An optimizer that p2pnode can't know, with a state that only looks like Adam's."""
+
+    def __init__(self, parameters: Any, lr: float | None) -> None:
+        super().__init__(parameters, {"lr": lr, "eps": (1e-30, 1e-3)})
+
+    def step(self, closure: Any = None) -> Any:
+        [group] = self.param_groups
+        for parameter in group["params"]:
+            self.state[parameter]["exp_avg_sq"] = torch.ones(1)
+            parameter.data.sub_(parameter.grad.sign(), alpha=group["lr"] or RATE)
 
 
 @pytest.fixture
@@ -97,6 +111,41 @@ def test_a_measured_drift_cancels_the_gradient_that_caused_it(
     assert_close(model.weight.grad, expected, atol=0.005, rtol=0)
 
 
+@pytest.mark.parametrize(
+    "kind",
+    [
+        Signs,
+        torch.optim.Adamax,
+        torch.optim.ASGD,
+        partial(torch.optim.Adamax, maximize=True),
+        partial(torch.optim.Rprop, step_sizes=(RATE / 2, RATE / 2)),
+    ],
+)
+def test_the_scale_of_any_other_optimizer_is_measured(
+    model: Slope, watch: Watch, kind: Callable[..., Optimizer]
+) -> None:
+    hook = watch(model)
+    optimizer = kind(model.parameters(), RATE)
+    hook.correct(Correction({"weight": train(model, optimizer, steps=30)}))
+
+    train(model, optimizer, steps=STEPS_MIN + 1)
+
+    assert hook.can_correct
+    assert_close(model.weight.grad, 0 * SLOPE, atol=0.005, rtol=0)
+
+
+@pytest.mark.usefixtures("hook")
+def test_an_overflow_does_not_stay_in_a_measured_scale(model: Slope) -> None:
+    optimizer = Signs(model.parameters(), RATE)
+    model.weight.grad = torch.inf * SLOPE
+    optimizer.step()
+
+    train(model, optimizer, steps=STEPS_MIN)
+
+    assert (model.weight.grad / SLOPE > 0).all()
+    assert (model.weight.grad / SLOPE < 1).all()
+
+
 @pytest.mark.parametrize("rule", ["original", "match_rms_adamw"])
 @pytest.mark.parametrize("shape", [(8, 32), (32, 8)])
 def test_a_measured_drift_cancels_most_of_muons_gradient(
@@ -109,11 +158,10 @@ def test_a_measured_drift_cancels_most_of_muons_gradient(
     optimizer = Muon(model.parameters(), RATE, weight_decay=0.0, momentum=0.5, adjust_lr_fn=rule)
     hook.correct(Correction({"weight": train(model, optimizer, steps=30)}))
 
-    train(model, optimizer)
+    train(model, optimizer, steps=STEPS_MIN + 1)
 
     assert hook.can_correct
-    # Muon's singular values are only roughly 1: from 0.7 to 1.2.
-    assert model.weight.grad.norm() < 0.35 * slope.norm()
+    assert model.weight.grad.norm() < 0.1 * slope.norm()
 
 
 @pytest.mark.parametrize(
@@ -220,27 +268,31 @@ def test_accumulated_gradients_are_corrected_once(model: Slope, kind: Any, closu
 
 
 @pytest.mark.parametrize("follows_sgd", [False, True])
-def test_an_unknown_optimizer_is_not_corrected(
+def test_an_optimizer_without_a_rate_is_not_corrected(
     model: Slope, hook: OptimizerHook, follows_sgd: bool
 ) -> None:
     if follows_sgd:
         train(model, SGD(model.parameters(), RATE))
 
-    train(model, Adagrad(model.parameters(), RATE))
+    train(model, Signs(model.parameters(), None), steps=2 * STEPS_MIN)
 
     assert_close(model.weight.grad, SLOPE)
     assert not hook.can_correct
     assert not hook.corrected
 
 
-def test_a_known_optimizer_is_corrected_inside_a_wrapper(model: Slope, hook: OptimizerHook) -> None:
-    inner = SGD(model.parameters(), RATE)
+@pytest.mark.parametrize("kind", [SGD, partial(torch.optim.ASGD, lambd=0.0)])
+def test_an_optimizer_inside_a_wrapper_is_corrected_once(
+    model: Slope, hook: OptimizerHook, kind: Callable[..., Optimizer]
+) -> None:
+    inner = kind(model.parameters(), RATE)
 
     class Wrapper(Optimizer):
         def step(self, closure: Any = None) -> Any:
             return inner.step(closure)
 
-    assert_close(train(model, Wrapper(model.parameters(), {}), steps=2), -RATE * SLOPE / 2)
+    wrapper = Wrapper(model.parameters(), {"lr": RATE})
+    assert_close(train(model, wrapper, steps=3 * STEPS_MIN), -RATE * SLOPE / 2)
     assert hook.can_correct
 
 

@@ -172,7 +172,7 @@ def test_gradients_are_clipped_only_after_the_freeze(kind: Any) -> None:
         assert not (hook.can_correct)
         frozen(model)
         clipped = [norm_in_step(norm) for norm in (1, 100, 100)]
-        assert hook.can_correct == (kind is torch.optim.SGD)
+        assert hook.can_correct
     assert clipped == pytest.approx([1, CLIP_FACTOR * 2.5, CLIP_FACTOR * 2.5 * 1.02])
 
 
