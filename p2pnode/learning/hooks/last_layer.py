@@ -3,6 +3,9 @@
 The order of declaration need not be that of the calls. Nor does the order of the forward calls
 show the layer: a teacher may run afterward, and checkpointing repeats calls in the backward pass.
 So the last layer is the first whose outputs get a gradient.
+
+If that step has skipped a layer, other members or later steps may use it as their head. The last
+declared layer then stays, because only that is the same for all.
 """
 
 from collections.abc import Callable, Collection
@@ -41,6 +44,9 @@ class LastLayer:
             for layer in self._candidates
             if any(each.requires_grad and id(each) not in shared_ids for each in layer.parameters())
         }
+        self._skipped = set(self._candidates) - {  # Attention only reads its layer's weights.
+            layer.out_proj for layer in model.modules() if isinstance(layer, nn.MultiheadAttention)
+        }
         self._steps = 0
         self._hooked: list[nn.Linear] = []
         self._hooks = ExitStack()
@@ -77,6 +83,7 @@ class LastLayer:
 
     def on_forward(self, layer: nn.Linear, inputs: Tensor, outputs: Tensor) -> None:
         """Wait for the gradient of a call's outputs."""
+        self._skipped.discard(layer)
         with suppress(Exception):  # The outputs may be of any kind, or inside `vmap`.
             if not outputs.requires_grad:
                 return
@@ -90,7 +97,7 @@ class LastLayer:
     ) -> None:
         if self._candidates:
             self._candidates = []
-            self._layer = layer
+            self._layer = self._layer if self._skipped else layer
         if features is None or gradient is None:
             return
         if self.listener is not None and layer is self.shared:

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from numbers import Real
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
@@ -81,8 +81,10 @@ class OptimizerHook(StepHook):
         self._has_batch_statistics = False
         self._clippers: dict[str, GradientClipper] = defaultdict(GradientClipper)
         self._norms_of_steps: dict[str, list[Tensor]] = defaultdict(list)
-        self._current: Optimizer | None = None  # The innermost that is in a step.
-        self._wrappers = WeakSet[Optimizer]()  # Another optimizer takes their steps.
+        self._current: int | None = None  # The id of the optimizer that is in a step.
+        self._last_steppers: dict[str, int] = {}  # By parameter, the last to begin a step.
+        # The parameters that a wrapper passes on to another optimizer, which corrects them.
+        self._delegated = WeakKeyDictionary[Optimizer, set[str]]()
         self._meters = WeakKeyDictionary[Optimizer, dict[str, ScaleMeter]]()
         self._games = GameDetector()
         self._after_lbfgs: State = {}  # The parameters after their last step of L-BFGS.
@@ -157,12 +159,11 @@ class OptimizerHook(StepHook):
     ) -> StepArguments | None:
         """Correct the gradients, or return the step's arguments with a closure that does so."""
         # A subclass that calls its parent's step runs the hooks twice.
-        if self._current is optimizer or not any(self._trained_by(optimizer)):
+        if self._current == id(optimizer) or not any(self._trained_by(optimizer)):
             return None
         check_optimizer(optimizer)
-        if self._current is not None:
-            self._wrappers.add(self._current)
-        self._current = optimizer
+        self._current = id(optimizer)
+        self._last_steppers |= {name: id(optimizer) for name, _, _ in self._trained_by(optimizer)}
         self._follow_warm_up(optimizer)
         if _can_restart(optimizer) and self._have_moved(optimizer):
             optimizer.state.clear()
@@ -170,12 +171,11 @@ class OptimizerHook(StepHook):
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Record that a step has ended."""
-        if self._current is not optimizer:  # Also for a wrapper whose inner optimizer has stepped.
+        if not isinstance(optimizer, KNOWN_OPTIMIZERS):
+            self._end_measured_step(optimizer)
+        if self._current != id(optimizer):  # Also for a wrapper whose inner optimizer has stepped.
             return
         self._current = None
-        self._wrappers.discard(optimizer)  # A step that has raised may have looked like that.
-        for meter in self._meters.get(optimizer, {}).values():
-            meter.after_step()
         if not _has_scale(optimizer):  # It may have replaced an optimizer that has one.
             for name, _, _ in self._trained_by(optimizer):
                 self._peak_rates.pop(name, None)
@@ -183,6 +183,14 @@ class OptimizerHook(StepHook):
         if _can_restart(optimizer):
             for name, parameter, _ in self._trained_by(optimizer):
                 self._after_lbfgs[name] = parameter.detach().clone()
+
+    def _end_measured_step(self, optimizer: Optimizer) -> None:
+        meters = self._meters.get(optimizer, {})
+        for name, _, _ in self._trained_by(optimizer):
+            if self._last_steppers.get(name) not in (None, id(optimizer)):
+                self._delegated.setdefault(optimizer, set()).add(name)
+            elif name in meters:
+                meters[name].after_step()
 
     def _follow_warm_up(self, optimizer: Optimizer) -> None:
         for group in optimizer.param_groups:
@@ -214,16 +222,21 @@ class OptimizerHook(StepHook):
         if not isinstance(optimizer, LBFGS):  # Its line search needs the true gradient.
             self._measure_and_clip(trained, loss_scale)
         is_known = isinstance(optimizer, KNOWN_OPTIMIZERS)
-        if not (is_known or (_has_scale(optimizer) and optimizer not in self._wrappers)):
+        if not (is_known or _has_scale(optimizer)):
             return
+        if not is_known:  # It may not use gradients at all.
+            delegated = self._delegated.get(optimizer, ())
+            trained = [
+                (name, parameter, group)
+                for name, parameter, group in trained
+                if parameter.grad is not None and name not in delegated
+            ]
         correction = self.correction
         for name, parameter, group in trained:
             gradient = parameter.grad
             is_sparse = gradient is not None and gradient.is_sparse
             if is_sparse or is_sharded(parameter) or _is_for_graphs(group):
                 continue
-            if gradient is None and not is_known:
-                continue  # The optimizer may not use gradients at all.
             peak_rate = self._update_peak_rate(name, optimizer, group)
             if gradient is None or not peak_rate:
                 continue
@@ -231,16 +244,16 @@ class OptimizerHook(StepHook):
             if name not in correction.drift:
                 continue
             meter = None if is_known else self._meter_of(optimizer, name, parameter)
-            scale = correction.scales.get(name)
-            if scale is None:
-                scale = meter.scale if meter else _gradient_per_step(optimizer, group, parameter)
-            if scale is not None:
-                correction.scales[name] = scale
-                scale = scale.to(gradient.device)
+            if meter.is_ready if meter else _has_state(optimizer, parameter):
+                if name not in correction.scales:
+                    correction.scales[name] = (
+                        meter.scale if meter else _gradient_per_step(optimizer, group, parameter)
+                    )
+                scale = correction.scales[name].to(gradient.device)
                 scale = scale if loss_scale is None else scale * loss_scale.to(gradient.device)
                 drift = correction.drift[name].to(gradient.device)
                 correction.drift[name] = drift  # One upload per round, if the model has moved.
-                scale = scale * _relative_scales(optimizer.state.get(parameter, {}), group, drift)
+                scale = scale * _relative_scales(optimizer.state.get(parameter), group, drift)
                 sign = -1 if group.get("maximize") else 1
                 gradient.detach().addcmul_(drift, scale, value=sign / peak_rate)
             if meter:
@@ -312,6 +325,11 @@ def _has_scale(optimizer: Optimizer) -> bool:
     return has_rates and not isinstance(optimizer, UNCORRECTED_OPTIMIZERS)
 
 
+def _has_state(optimizer: Optimizer, parameter: Tensor) -> bool:
+    """An adaptive optimizer has no scale before its first step."""
+    return isinstance(optimizer, SGD) or bool(optimizer.state.get(parameter))
+
+
 def _can_restart(optimizer: Optimizer) -> bool:
     is_lbfgs = isinstance(optimizer, LBFGS)
     return is_lbfgs and optimizer.param_groups[0]["max_iter"] >= RESTART_ITERATIONS_MIN
@@ -323,22 +341,23 @@ def _is_for_graphs(group: _Group) -> bool:
     return bool(group.get("capturable")) or (isinstance(rate, Tensor) and not rate.is_cpu)
 
 
-def _relative_scales(state: dict[str, Any], group: _Group, drift: Tensor) -> Tensor | float:
+def _relative_scales(state: object, group: _Group, drift: Tensor) -> Tensor | float:
     """Return the factor on each parameter's correction that keeps it to `AMPLIFICATION_MAX`."""
-    moments = state.get("exp_avg_sq", state.get("square_avg"))
-    if not (isinstance(moments, Tensor) and isinstance(group.get("eps"), Real)):
+    if not (isinstance(state, dict) and isinstance(group.get("eps"), Real)):
         return 1.0
+    moments: Any = state.get("exp_avg_sq", state.get("square_avg"))
+    if type(moments) is not type(drift):
+        return 1.0  # There are none, or they are quantized.
     if (moments.shape, moments.device) != (drift.shape, drift.device):
         return 1.0  # They are factored, or offloaded.
     divisors: Tensor = moments.float().sqrt().add_(group["eps"])
     return divisors.mul_(AMPLIFICATION_MAX / divisors.mean()).nan_to_num_().clamp_(max=1)
 
 
-def _gradient_per_step(optimizer: Optimizer, group: _Group, parameter: Tensor) -> Tensor | None:
+def _gradient_per_step(optimizer: Optimizer, group: _Group, parameter: Tensor) -> Tensor:
     """Return the constant gradient that lowers a parameter by the learning rate in each step.
 
-    The result has shape (). It is 0 if the optimizer's state is unknown or has overflowed. An
-    adaptive optimizer has none before its first step.
+    The result has shape (). It is 0 if the optimizer's state is unknown or has overflowed.
     """
     state = optimizer.state.get(parameter, {})
     scale: Tensor
@@ -346,8 +365,6 @@ def _gradient_per_step(optimizer: Optimizer, group: _Group, parameter: Tensor) -
         scale = parameter.new_ones((), dtype=torch.float32)
         if group["momentum"] and group["dampening"] < 1:
             scale /= 1 - group["dampening"]
-    elif not state:
-        return None
     elif "square_avg" in state:
         scale = state["square_avg"].sqrt().mean(dtype=torch.float32) + group["eps"]
     elif "exp_avg_sq" in state:

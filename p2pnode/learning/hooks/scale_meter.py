@@ -34,10 +34,13 @@ class ScaleMeter:
         return parameter is self._parameter and parameter.device == self._indices.device
 
     @property
-    def scale(self) -> Tensor | None:
-        """The scale, of shape (). It is None at first, and 0 if the parameter stands still."""
-        if self._steps < STEPS_MIN:
-            return None
+    def is_ready(self) -> bool:
+        """True once enough steps have been measured."""
+        return self._steps >= STEPS_MIN
+
+    @property
+    def scale(self) -> Tensor:
+        """The scale, of shape (). It is 0 if the parameter stands still."""
         scale: Tensor = self._norms[0] / self._norms[1]
         return scale.nan_to_num(posinf=0.0)
 

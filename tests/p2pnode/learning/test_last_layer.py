@@ -43,6 +43,15 @@ class Checkpointed(HeadFirst):
         return self.head(checkpoint(self.body, inputs, use_reentrant=self.is_reentrant))
 
 
+class WithAttention(HeadFirst):
+    def __init__(self):
+        super().__init__()
+        self.attention = nn.TransformerEncoderLayer(4, 1, 8)
+
+    def forward(self, inputs):
+        return super().forward(self.attention(inputs))
+
+
 class Reentrant(Checkpointed):
     is_reentrant = True
 
@@ -62,7 +71,7 @@ def count_hooks(model):
     return sum(len(layer._forward_hooks) for layer in model.modules())
 
 
-@pytest.mark.parametrize("kind", [HeadFirst, WithTeacher, Checkpointed, Reentrant])
+@pytest.mark.parametrize("kind", [HeadFirst, WithTeacher, WithAttention, Checkpointed, Reentrant])
 def test_classes_are_summarized_whatever_the_order_of_declaration(kind):
     model = kind()
     layer = watch(model)
@@ -85,6 +94,16 @@ def test_only_a_shared_last_layer_is_summarized(local, is_summarized):
     meter.take(0, 100)
     train(model, layer)
     assert bool(meter.take(10, 100).summary) == is_summarized
+
+
+def test_members_that_may_use_different_heads_are_not_compared():
+    model = HeadFirst()
+    model.others_head = nn.Linear(8, 3)
+    layer = watch(model)
+    meter = LabelMeter(layer)
+    meter.take(0, 100)
+    train(model, layer)
+    assert not meter.take(10, 100).summary
 
 
 def test_no_hook_stays_without_a_listener():

@@ -1,5 +1,6 @@
 """A correction cancels the drift that it states, with any optimizer and in any loop."""
 
+import itertools
 import math
 import weakref
 from collections.abc import Callable, Iterator
@@ -294,6 +295,65 @@ def test_an_optimizer_inside_a_wrapper_is_corrected_once(
     wrapper = Wrapper(model.parameters(), {"lr": RATE})
     assert_close(train(model, wrapper, steps=3 * STEPS_MIN), -RATE * SLOPE / 2)
     assert hook.can_correct
+
+
+@pytest.mark.usefixtures("hook")
+def test_a_wrapper_that_accumulates_is_corrected_once(model: Slope) -> None:
+    inner = SGD(model.parameters(), RATE)
+    wrapper_calls = itertools.count(1)
+
+    class Wrapper(Optimizer):
+        def step(self, closure: Any = None) -> Any:
+            if next(wrapper_calls) % 4 == 0:
+                inner.step()
+                inner.zero_grad()
+
+    wrapper = Wrapper(model.parameters(), {"lr": RATE})
+    for _ in range(4 * 10):
+        (model() / 4).backward()
+        wrapper.step()
+    assert_close(model.weight, -10 * RATE * SLOPE / 2)
+
+
+def test_an_optimizer_that_delegates_some_parameters_is_corrected_once_in_all(watch: Watch) -> None:
+    models = nn.ModuleList(Slope() for _ in range(3))
+    own, *delegated = models.parameters()
+    inners = [SGD([each], RATE) for each in delegated]
+
+    class Hybrid(Optimizer):
+        def step(self, closure: Any = None) -> Any:
+            own.data.sub_(own.grad.sign(), alpha=RATE / 2)
+            for inner in inners:
+                inner.step()
+
+    drift = half_correction().drift["weight"]
+    watch(models).correct(Correction({f"{number}.weight": drift for number in range(3)}))
+    optimizer = Hybrid(models.parameters(), {"lr": RATE})
+    for _ in range(2 * STEPS_MIN):
+        optimizer.zero_grad()
+        sum(each() for each in models).backward()
+        optimizer.step()
+    for parameter in models.parameters():
+        assert_close(parameter.grad, SLOPE / 2)
+
+
+class Quantized(Tensor):
+    def sqrt(self) -> Tensor:
+        raise NotImplementedError
+
+
+@pytest.mark.parametrize(
+    "state", [torch.ones(4), {"exp_avg_sq": torch.ones(4).as_subclass(Quantized)}]
+)
+@pytest.mark.usefixtures("hook")
+def test_the_state_of_another_optimizer_may_be_anything(model: Slope, state: object) -> None:
+    class Plain(Optimizer):
+        def step(self, closure: Any = None) -> Any:
+            self.state[model.weight] = state
+            model.weight.data.sub_(model.weight.grad, alpha=RATE)
+
+    optimizer = Plain(model.parameters(), {"lr": RATE, "eps": 1e-8})
+    assert_close(train(model, optimizer, steps=2 * STEPS_MIN), -RATE * SLOPE / 2)
 
 
 @pytest.mark.quality
