@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.storage.directory import loop_directories
+from p2pnode.storage.directory import RUNS, loop_directories
 
 
 def latest_run_directory(directory: Path) -> Path:
@@ -31,7 +31,9 @@ def directories_containing(
 
     Raises:
         ConfigError: One of `given` has no match.
+        NewerVersionError: A newer p2pnode has written a file of a match.
     """
+    from p2pnode.storage.upgrade import check_versions  # Imports sqlite3, which `--help` must not.
 
     def is_match(directory: Path) -> bool:
         return any(any(directory.glob(pattern)) for pattern in patterns)
@@ -51,4 +53,6 @@ def directories_containing(
                 code=ErrorCode.NO_NODE_DATA,
                 subject=str(directory),
             )
+    for directory in found:
+        check_versions(directory.parent.parent if directory.parent.name == RUNS else directory)
     return found

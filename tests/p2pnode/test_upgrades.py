@@ -32,6 +32,7 @@ from tests.support.memory_transport import MemoryNetwork
 from tests.support.power_cuts import FATES, Disk, laid_out, logged
 from tests.support.processes import environment, state_of
 from tests.support.specimens import (
+    SPECIMENS,
     Specimen,
     assert_same_model,
     current,
@@ -131,7 +132,8 @@ async def test_a_daemon_resumes_with_its_identity_members_and_model(tmp_path, sp
         if reported["mode"] in ("sparse", "scalars"):
             async with resumed_node(place, member, MemoryNetwork(), active=later_today()) as node:
                 await node.export(out)
-            assert_same_model(out, place / stored["export"])
+            resumed = SPECIMENS / f"{specimen}.resumed.safetensors"
+            assert_same_model(out, resumed if resumed.exists() else place / stored["export"])
         async with resumed_node(place, member, MemoryNetwork()) as node:
             status = node.status()
             assert (status.peer_id, status.mode) == (reported["peer_id"], reported["mode"])
@@ -309,6 +311,7 @@ def test_every_command_refuses_a_newer_file_as_such(tmp_path, pattern):
         ["peers"],
         ["doctor"],
         ["plot"],
+        ["dashboard"],
     ):
         done = command(*words, "--data-dir", directory)
         assert (done.returncode, words) == (2, words)
