@@ -20,7 +20,8 @@ class RecentLosses:
         return len(self._losses)
 
     def add(self, loss: Tensor | float) -> None:
-        self._losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
+        """Keep a copy, because a CUDA graph overwrites its outputs in the next step."""
+        self._losses.append(loss.detach().clone() if isinstance(loss, Tensor) else loss)
 
     def clear(self) -> None:
         """Forget the recent losses, after the weights have changed."""
