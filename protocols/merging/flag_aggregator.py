@@ -50,7 +50,8 @@ def direction_weights(directions: Tensor) -> Tensor:
     unit = torch.where(lengths > 0, 1 / lengths, 0)
     cosines = (directions * unit[:, None]) @ (directions * unit[:, None]).T
     weights = torch.ones_like(lengths)
-    for _ in range(IRLS_ITERATIONS):
+    # Two directions are equally far from the subspace, so reweighting would only amplify rounding.
+    for _ in range(IRLS_ITERATIONS if len(directions) > 2 else 1):
         projection = _projection(cosines, weights, dimensions=models // 2)
         # Squared sines of the angles between the directions and the subspace.
         sines = 1 - (cosines @ projection).mul(cosines).sum(1)
