@@ -41,7 +41,7 @@ class Format:
 
 # Both databases state this version. Raise it with any format in a data directory, so that an older
 # p2pnode refuses the directory before it reads or removes a file.
-DATA_DIRECTORY = Format("data directory", 4)
+DATA_DIRECTORY = Format("data directory", 5)
 
 IDENTITY = Format("identity", 1)
 SWARM_KEYS = Format("swarm keys", 2)
@@ -53,7 +53,7 @@ BAN = Format("ban", 1)
 RUN = Format("run", 2)
 ROLLBACK = Format("rollback", 1)
 CHECKPOINT = Format("checkpoint", 1)  # Also of the initial weights, and of an adapter's base.
-CHECKPOINT_NOTE = Format("checkpoint note", 2)
+CHECKPOINT_NOTE = Format("checkpoint note", 3)
 SEALED_MODEL = Format("sealed model", 2)  # A dated model, or the best model of `train` so far.
 HISTORY = Format("history", 1)
 RUN_DETAIL = Format("run detail", 1)  # A script's epochs and frozen tensors; the flags of `train`.

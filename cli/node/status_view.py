@@ -29,6 +29,7 @@ from p2pnode.status.node import (
     TrainerState,
     describe_visitors,
 )
+from p2pnode.status.refit import describe_refit
 
 if TYPE_CHECKING:
     from p2pnode.storage.runs import Run
@@ -380,6 +381,9 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
         yield "drift", "members' data differ; will be corrected once BatchNorm is frozen"
     elif status.drift is not Drift.NONE:
         yield "drift", "members' data differ; not corrected"
+    refit = status.ledger.refit if status.ledger else None
+    if refit is not None and (text := describe_refit(refit)):
+        yield "last layer", text
 
 
 def _exchange_rows(status: NodeStatus) -> Iterator[Row]:

@@ -339,6 +339,13 @@ class Config(LearningSettings):
         "model, and drop this node's rounds while the others outvote its labels.",
         modes=("sparse",),
     )
+    refit: bool = setting(
+        True,
+        "Send sums with which the members fit a classifier's last layer on all their data. A node "
+        "without `sparse.check_labels` sends none either. It still uses the layer that the others "
+        "have fitted.",
+        modes=("sparse",),
+    )
     share_status: bool = setting(
         True,
         "Exchange status reports with all members: name, model age, training loss, stride, test "

@@ -80,6 +80,11 @@ class ApplyArrived(Request[None]):
 
 
 @dataclass(frozen=True, slots=True)
+class AwaitRefit(Request[None]):
+    """Wait until the members have tried to refit the last layer of the shared model."""
+
+
+@dataclass(frozen=True, slots=True)
 class ReadStatus(Request[NodeStatus]):
     """Return the whole status."""
 
@@ -228,6 +233,7 @@ CALLS: tuple[type[Request[Any]], ...] = (
     StartNode,
     AwaitUpdates,
     ApplyArrived,
+    AwaitRefit,
     ReadStatus,
     DeclareChange,
     ReadProgress,

@@ -26,6 +26,8 @@ def disclosed_round[Round: (ModelTrained, StepsTaken)](result: Round, *, is_priv
     loss = 0.0 if math.isfinite(result.loss) else math.nan
     if isinstance(result, StepsTaken):
         # Verdicts and statistics rest on local data. Strides follow from the noisy steps alone.
-        result = replace(result, verdict=None, statistics=b"", class_means=None)
+        result = replace(
+            result, verdict=None, statistics=b"", class_means=None, refit_obstacle=None
+        )
     samples = disclosed_samples(result.samples, is_private=True)
     return replace(result, loss=loss, samples=samples, trouble="")

@@ -18,14 +18,18 @@ from p2pnode.protocols.api.jobs import (
     Apply,
     Fingerprint,
     Inspect,
+    MeasureLayer,
     Merge,
     PooledStatistics,
     PrivacySpent,
+    RefitJob,
     Request,
     SaveSum,
+    SolveLayer,
     SumSaved,
     TakeSteps,
     TrainModel,
+    UseLayer,
 )
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.wire.entries import PrefixHash
@@ -338,7 +342,9 @@ class RebuildSum(Request[SumSaved]):
 
 
 # The requests of the modes with a ledger.
-EntryRequest = TakeSteps | Apply | Fingerprint | SaveSum | Inspect | Adopt | RestoreSum | RebuildSum
+EntryRequest = (
+    TakeSteps | Apply | Fingerprint | SaveSum | Inspect | Adopt | RefitJob | RestoreSum | RebuildSum
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,6 +389,9 @@ REQUESTS: tuple[type[Request[Any]], ...] = (
     SaveSum,
     Inspect,
     Adopt,
+    MeasureLayer,
+    SolveLayer,
+    UseLayer,
     RestoreSum,
     RebuildSum,
 )

@@ -16,6 +16,7 @@ from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.stash import stash
 from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
 from p2pnode.learning.label_meter import LabelMeter
+from p2pnode.learning.refit.observing import RefitSource
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.learning.score import Validation
 from p2pnode.protocols.encoding.tensors import Model, State
@@ -31,6 +32,7 @@ class Host(ABC):
         adds_at_once: False if `add` takes effect only when the learner has returned.
         optimizers: Sees each optimizer step.
         labels: Summarizes the classes in the training steps.
+        refit_source: Observes the samples for a refit, or is None with a privacy budget.
         statistics: The model's running statistics. The host follows the pooled ones.
     """
 
@@ -39,6 +41,7 @@ class Host(ABC):
     optimizers: OptimizerHook
     statistics: RunningStatistics
     labels: LabelMeter
+    refit_source: RefitSource | None = None
     adds_at_once = True
 
     @property

@@ -5,9 +5,11 @@ Under `torchrun`, every rank has a `Member`, but only rank 0 has a node.
 
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
+
+from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode, NotRunning, called_in_fork, with_hints
 from p2pnode.ipc.calls import NodeStarted, SaveProgress
@@ -163,6 +165,22 @@ class Member:
         if self.trainer is not None and not self.loop.is_evaluating:
             self.trainer.metrics.update(metrics)
 
+    def refit_with[T](self, loader: Iterable[T], compute_loss: Callable[[T], Tensor]) -> None:
+        """See `Swarm.refit_with`."""
+        problem = ""
+        if isinstance(loader, Iterator) or not isinstance(loader, Iterable):
+            problem = f"expects batches that it can iterate over repeatedly, got {loader!r:.40}"
+        elif not callable(compute_loss):
+            problem = f"expects a function that returns a batch's loss, got {compute_loss!r:.40}"
+        elif self.loop.ranks is not None:
+            problem = "supports only one process, because the loss may need all ranks"
+        if problem:
+            raise ConfigError(
+                f"refit_with() {problem}", code=ErrorCode.INVALID_VALUE, subject="refit_with"
+            )
+        with self.model_lock:
+            self.loop.refit_source.use(loader, compute_loss)
+
     # The stages of `State`. `Lifecycle` decides when a member that trains moves on.
 
     def begin_training(self, steps: int) -> None:
@@ -182,6 +200,8 @@ class Member:
                     max_grad_norm=terms.max_grad_norm,
                 )
         if self.arguments.trains:
+            if self._may_send_sums:
+                loop.refit_source.enable()
             self.setup = SetupWatch(loop, self.waiting, plan=plan, is_private=self.is_private)
             if not self.started.last_plan:
                 self.setup.skip_if_late()
@@ -189,6 +209,13 @@ class Member:
             loop.end()
             if self.trainer is not None:
                 self.session.exchange.end()
+
+    @property
+    def _may_send_sums(self) -> bool:
+        """Only all ranks together could run a sharded model."""
+        if self.node is None or self.is_private or self.loop.parameters.is_sharded:
+            return False
+        return self.node.settings.refit and self.node.settings.check_labels
 
     def stop_training(self) -> Model:
         """End the loop, and return its weights; see `LoopModel.end`."""
@@ -206,6 +233,7 @@ class Member:
         self.state = State.CLOSED
         self._stop_sharing_gradients()
         self.loop.statistics.release()
+        self.loop.refit_source.close()
         self.loads.close()
         if self.setup is not None:
             self.setup.close()

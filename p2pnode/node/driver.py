@@ -291,6 +291,8 @@ class CoreDriver:
                 self._on_effect(effect)
             case fx.GradientsGathered() | fx.RecipientsAdded() | fx.StatisticsPooled():
                 self._on_effect(effect)
+            case fx.RefitSettled():
+                self._on_effect(effect)
             case fx.StoreRecord():
                 self._store_record(effect, parts)
             case fx.Report():

@@ -82,6 +82,15 @@ def _extend_progress(
     return [records, results, witnesses]
 
 
+def _add_refit(note: Document, lost: list[str]) -> None:
+    """Give the core's state an empty result of a refit."""
+    if not note["memory"]:
+        return
+    version, *tables = msgpack.unpackb(bytes.fromhex(note["memory"]))
+    if version == _CORE_STATE_VERSION:  # Otherwise the core refuses it.
+        note["memory"] = msgpack.packb([version + 1, *tables, b""]).hex()
+
+
 def _count_fields(signed_record: list[Any]) -> int:
     return len(msgpack.unpackb(signed_record[0]))
 
@@ -90,6 +99,7 @@ def _count_fields(signed_record: list[Any]) -> int:
 STEPS: Mapping[tuple[Format, int], Step] = {
     (formats.RUN, 1): _store_kind_and_end,
     (formats.CHECKPOINT_NOTE, 1): _extend_core_state,
+    (formats.CHECKPOINT_NOTE, 2): _add_refit,
 }
 
 

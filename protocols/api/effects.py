@@ -260,6 +260,11 @@ class SetupChecked:
     difference: str
 
 
+@dataclass(frozen=True, slots=True)
+class RefitSettled:
+    """The answer to `RefitWanted`: the trainer serves the result, if there is any."""
+
+
 Effect = (
     Dial
     | Hangup
@@ -278,6 +283,7 @@ Effect = (
     | GradientsGathered
     | RecipientsAdded
     | SetupChecked
+    | RefitSettled
     | StoreRecord
     | AppendLedger
     | TrimLedger

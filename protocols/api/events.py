@@ -14,6 +14,9 @@ from p2pnode.protocols.api.jobs import (  # isort: skip
     Applied as Applied,
     Fingerprinted as Fingerprinted,
     Inspected as Inspected,
+    LayerMeasured as LayerMeasured,
+    LayerSolved as LayerSolved,
+    LayerUsed as LayerUsed,
     Merged as Merged,
     RolledBack as RolledBack,
     SumSaved as SumSaved,
@@ -182,6 +185,11 @@ class Finish:
 
 
 @dataclass(frozen=True, slots=True)
+class RefitWanted:
+    """The loop waits for a refit of the current shared model. `RefitSettled` follows."""
+
+
+@dataclass(frozen=True, slots=True)
 class SaveRequested:
     """The driver wants the sum on disk. A `SaveSum` follows once the current job has ended.
 
@@ -330,6 +338,10 @@ LedgerEvent = (
     | Inspected
     | Adopted
     | RolledBack
+    | LayerMeasured
+    | LayerSolved
+    | LayerUsed
+    | RefitWanted
     | SaveRequested
     | Pause
     | AcceptChange

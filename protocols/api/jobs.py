@@ -8,6 +8,7 @@ import math
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
+from p2pnode.protocols.api.refit import FittedLayer, ModelCut, RefitObstacle, RefitReport
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.protocols.wire.merkle import Digest
@@ -249,6 +250,7 @@ class StepsTaken:
         poll: The `Aggregated.poll` that `codes` answers, or 0. If so, they are a whole update, and
             are neither in the sum nor in the log.
         has_new_variate: True if that update is the first of a control variate.
+        refit_obstacle: Why the trainer would send no sums for a refit, or None if it can't tell.
     """
 
     first: int
@@ -271,6 +273,7 @@ class StepsTaken:
     class_means: ClassMeans | None = None
     poll: int = 0
     has_new_variate: bool = False
+    refit_obstacle: RefitObstacle | None = None
 
 
 UNKNOWN_SAMPLES = 1024  # A header states this number exactly.
@@ -497,4 +500,82 @@ class RollBack(Request[RolledBack]):
     """Return to this node's own ledger checkpoint, and discard local progress and any probation."""
 
 
-LedgerJob = TakeSteps | Apply | Fingerprint | SaveSum | Inspect | Adopt | RollBack
+# The refit of the last layer; see `protocols.refit`
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LayerMeasured:
+    """The result of `MeasureLayer`.
+
+    Attributes:
+        sums: Packed `Sums`, or nothing.
+        layer: Identifies the layer's name and shape.
+        obstacle: As in `StepsTaken`.
+        is_pending: True if the script has yet to run its model. The job must then be repeated.
+    """
+
+    sums: bytes = field(default=b"", repr=False)
+    layer: bytes = b""
+    obstacle: RefitObstacle | None = None
+    is_pending: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MeasureLayer(Request[LayerMeasured]):
+    """Compute this member's sums for a refit.
+
+    Attributes:
+        cut: The model, or None for that of the last job.
+        layer: The leader's `LayerMeasured.layer`, or empty if this member is about to lead.
+        question: The change of the layer, or empty in the first exchange.
+        sends: False if the trainer must only hold the model, for a later `UseLayer`.
+    """
+
+    cut: ModelCut | None = None
+    layer: bytes = b""
+    question: bytes = field(default=b"", repr=False)
+    sends: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LayerSolved:
+    """The result of `SolveLayer`: the next question or a report, unless the refit was lost."""
+
+    question: bytes = field(default=b"", repr=False)
+    report: RefitReport | None = None
+    layer: FittedLayer = field(default_factory=FittedLayer)
+
+
+@dataclass(frozen=True, slots=True)
+class SolveLayer(Request[LayerSolved]):
+    """Take a step as a refit's leader, given all members' packed `Sums` for the last question.
+
+    If the swarm `is_training`, the fitted model will lag behind, and so needs a larger gain.
+    """
+
+    totals: bytes = field(repr=False)
+    is_training: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class LayerUsed:
+    """The result of `UseLayer`."""
+
+
+@dataclass(frozen=True, slots=True)
+class UseLayer(Request[LayerUsed]):
+    """Serve a model with a fitted layer, or else the shared model as it was trained.
+
+    Attributes:
+        cut: That model, or None for the one of the last `MeasureLayer`. Unless it is copied, it is
+            served only until the sum changes.
+        is_checked: Whether to refuse a layer that is far worse on local data.
+    """
+
+    layer: FittedLayer
+    cut: ModelCut | None = None
+    is_checked: bool = False
+
+
+RefitJob = MeasureLayer | SolveLayer | UseLayer
+LedgerJob = TakeSteps | Apply | Fingerprint | SaveSum | Inspect | Adopt | RollBack | RefitJob

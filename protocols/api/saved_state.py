@@ -19,10 +19,10 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import OfferBody, Signature, SignedOffer, SignedRecord
 
-# Running statistics take up to 9 MB, and the other tables 900 KB at the default limits.
-SAVED_STATE_BYTES_MAX = 10 << 20
+# At the default limits, running statistics take up to 9 MB, a fitted layer 4 MB, and the rest 1 MB.
+SAVED_STATE_BYTES_MAX = 15 << 20
 # A change of the encoding, or of a record in it, also needs a migration of the checkpoint's note.
-FORMAT_VERSION = 6
+FORMAT_VERSION = 7
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +35,7 @@ class SavedState:
         statistics: The members' records of their running statistics.
         setups: The records of the run's setup, and of refused members.
         progress: The members and the position of a planned run; see `rounds.planned.saved`.
+        refit: The signed result of the latest refit; see `refit.results`.
         ledger: Stored incrementally, separately from checkpoints, and therefore not encoded here.
     """
 
@@ -43,6 +44,7 @@ class SavedState:
     statistics: tuple[SignedRecord, ...] = ()
     setups: tuple[SignedRecord, ...] = ()
     progress: bytes = b""
+    refit: bytes = field(default=b"", repr=False)
     ledger: SavedLedger = field(default_factory=SavedLedger)
 
 
@@ -52,7 +54,7 @@ EMPTY_SAVED_STATE = SavedState()
 def encode_saved_state(state: SavedState) -> bytes:
     """Encode `state`. For a core within its limits, this takes at most `SAVED_STATE_BYTES_MAX`."""
     merged = [(signed.body, signed.signature) for signed in state.merged]
-    records = (state.statistics, state.setups, state.progress)
+    records = (state.statistics, state.setups, state.progress, state.refit)
     return pack((FORMAT_VERSION, merged, state.scores, *records))
 
 
@@ -79,6 +81,7 @@ def decode_saved_state(data: bytes, limits: Limits) -> SavedState:
             statistics=tables.statistics,
             setups=tables.setups,
             progress=tables.progress,
+            refit=tables.refit,
         )
     except RemoteError as error:
         raise ValueError(f"damaged saved state: {error.reason}") from None
@@ -109,3 +112,4 @@ class _Tables:
     statistics: Annotated[tuple[SignedRecord, ...], _ANY_SIZE]
     setups: Annotated[tuple[SignedRecord, ...], _ANY_SIZE]
     progress: Annotated[bytes, _ANY_SIZE]
+    refit: Annotated[bytes, _ANY_SIZE]

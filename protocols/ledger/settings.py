@@ -153,6 +153,7 @@ class SparseSettings:
         is_loop: True if a training loop takes the steps. It gets `TermsChanged` in place of jobs.
         on_data_change: With "accept", dropping many rounds in a row counts as an `AcceptChange`.
         known_members: The size of a swarm that has no roster, if it is known, as in a simulation.
+        refit: False if this member sends no sums for a refit, as without `check_labels`.
     """
 
     mode: ClassVar[str] = "sparse"
@@ -165,6 +166,8 @@ class SparseSettings:
     is_loop: bool = False
     on_data_change: str = "ask"
     known_members: int = 0
+    refit: bool = True
+    check_labels: bool = True
 
     @property
     def entries_per_round(self) -> int:

@@ -7,12 +7,13 @@ The shared model is a function of the set of entries. An entry takes this path:
 3. `SumJobs` has each node's trainer add them to its sum.
 
 This module passes events between the three. In a large swarm, `Aggregation` comes between the first
-two.
+two. In `sparse` mode, `Refit` fits a classifier's last layer beside the sum.
 
 Source: Zelikman et al. 2023, "Just One Byte (per gradient)", arXiv 2306.10015.
 """
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import get_args
 
 from p2pnode.protocols.aggregation.member import Aggregation
@@ -23,14 +24,27 @@ from p2pnode.protocols.api.events import (
     Event,
     Fingerprinted,
     Inspected,
+    LayerMeasured,
+    LayerSolved,
+    LayerUsed,
     LedgerEvent,
+    RefitWanted,
     RolledBack,
     SaveRequested,
     StepsTaken,
     SumSaved,
 )
-from p2pnode.protocols.api.jobs import Adopt, Inspect, SaveSum, Verdict
+from p2pnode.protocols.api.jobs import (
+    Adopt,
+    Inspect,
+    MeasureLayer,
+    SaveSum,
+    SolveLayer,
+    UseLayer,
+    Verdict,
+)
 from p2pnode.protocols.api.links import Link
+from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.ledger.ledger import Ledger
@@ -40,6 +54,8 @@ from p2pnode.protocols.ledger.settings import (
     adapt_limits,
     entry_code,
 )
+from p2pnode.protocols.refit.member import Refit
+from p2pnode.protocols.refit.messages import FitPiece, RefitMessage
 from p2pnode.protocols.replication.events import BatchAdded, HistoryReplaced
 from p2pnode.protocols.replication.messages import LedgerMessage, SignedBatches
 from p2pnode.protocols.replication.replicator import Replicator
@@ -58,16 +74,17 @@ from p2pnode.protocols.wire.messages import Message, Pong
 class LedgerMode(LearningMode):
     """Connects the ledger's components, and dispatches events and messages to them.
 
-    `Replicator` requests the ledger's disk writes as it changes, so this class does not
-    override `LearningMode.save`.
+    `Replicator` requests the ledger's disk writes as it changes, so `save` leaves it out.
 
     Raises:
         ValueError: The settings name an unknown code, or the saved ledger is inconsistent.
     """
 
-    messages: frozenset[type] = frozenset({*get_args(LedgerMessage), Pong, SignedPoll, Part})
-    # `Replicator` applies its own rate limit, which exempts batches that this node requested.
-    self_limited: frozenset[type] = frozenset({SignedBatches})
+    messages: frozenset[type] = frozenset(
+        {*get_args(LedgerMessage), *get_args(RefitMessage), Pong, SignedPoll, Part}
+    )
+    # `Replicator` and `Refit` apply the rate limit only to what this node has not requested.
+    self_limited: frozenset[type] = frozenset({SignedBatches, FitPiece})
     events: frozenset[type] = frozenset(get_args(LedgerEvent))
 
     def __init__(self, settings: LedgerSettings, context: ModeContext) -> None:
@@ -103,8 +120,16 @@ class LedgerMode(LearningMode):
         self.rounds = Rounds(
             self.replicator, participants, settings, limits, code=code, context=context
         )
+        self.refit: Refit | None = None
+        if isinstance(settings, SparseSettings):
+            self.refit = Refit(self.ledger, self.rounds, settings, context)
         self.jobs = SumJobs(
-            self.replicator, self.rounds, limits, entry_bytes=code.entry_bytes, now=now
+            self.replicator,
+            self.rounds,
+            limits,
+            refit=self.refit,
+            entry_bytes=code.entry_bytes,
+            now=now,
         )
         self.aggregation: Aggregation | None = None
         if isinstance(code, SparseCode) and isinstance(settings, SparseSettings):
@@ -112,7 +137,7 @@ class LedgerMode(LearningMode):
                 code, self.replicator, self.rounds, context, known_members=settings.known_members
             )
         self._catch_up_goal = CatchUpGoal(self.replicator)
-        self._has_lost_peer = False  # Since the last `_advance`. That may change the terms.
+        self._have_peers_changed = False  # Since the last `_advance`.
 
     # Events from the local node
 
@@ -126,6 +151,8 @@ class LedgerMode(LearningMode):
                 self.jobs.on_trained(event, turn.now)
                 if self.aggregation is not None:
                     self.aggregation.on_trained(event)
+                if self.refit is not None:
+                    self.refit.on_trained(event)
                 if not event.poll:
                     replicator.publisher.append(event.codes, turn.now)
                 if event.verdict is not None:
@@ -149,9 +176,31 @@ class LedgerMode(LearningMode):
             case RolledBack():
                 replicator.on_rolled_back(turn)
                 self.rounds.on_local_event(event)
+            case LayerMeasured() | LayerSolved() | LayerUsed() | RefitWanted():
+                self._on_refit_event(event, turn)
             case _:
                 self.rounds.on_local_event(event)
         self._advance(turn)
+
+    def _on_refit_event(self, event: Event, turn: Turn) -> None:
+        assert self.refit is not None, "only `sparse` mode has these"
+        match event:
+            case LayerMeasured():
+                self.jobs.finish(MeasureLayer)
+                self.refit.on_measured(event, turn)
+            case LayerSolved():
+                self.jobs.finish(SolveLayer)
+                self.refit.on_solved(event, turn)
+            case LayerUsed():
+                self.jobs.finish(UseLayer)
+                self.refit.on_used()
+            case RefitWanted():
+                self.refit.on_wanted()
+
+    def save(self, state: SavedState, now: float) -> SavedState:
+        """Add the result of the latest refit."""
+        latest = self.refit.results.latest if self.refit else None
+        return state if latest is None else replace(state, refit=latest.data)
 
     def leave(self, turn: Turn) -> None:
         """Publish and store the remaining entries."""
@@ -163,14 +212,24 @@ class LedgerMode(LearningMode):
     def peer_active(self, link: Link, turn: Turn) -> None:
         """Start exchanging entries with a peer."""
         self.replicator.on_peer_active(link, turn)
+        if self.refit is not None and self.refit.results.latest is not None:
+            self._now = turn.now
+            self._have_peers_changed = True
         self._pass_on_events(turn.now)
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
         """Stop exchanging entries with a peer."""
         self._now = turn.now
         self.replicator.on_peer_lost(turn.now)
-        self._has_lost_peer = True
+        if self.refit is not None:
+            self.refit.on_peer_lost(peer, turn)
+        self._have_peers_changed = True
         self._pass_on_events(turn.now)
+
+    def exclude(self, peer: PeerId, turn: Turn) -> None:
+        """Stop serving a banned member's fitted layer."""
+        if self.refit is not None:
+            self.refit.exclude(peer)
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         """Process a peer's message.
@@ -179,6 +238,10 @@ class LedgerMode(LearningMode):
             RemoteError: The message violates the protocol.
         """
         try:
+            if isinstance(message, RefitMessage):
+                if self.refit is not None:
+                    self.refit.on_message(link, message, turn)
+                return
             self.replicator.on_message(link, message, turn)
             state = self.replicator.peer_states.get(link.peer)
             if isinstance(message, SignedPoll | Part) and self.aggregation and state:
@@ -197,10 +260,10 @@ class LedgerMode(LearningMode):
     @property
     def deadline(self) -> float:
         """The time at which `tick` next has work to do."""
-        if self.rounds.is_outdated or self._has_lost_peer:
+        if self.rounds.is_outdated or self._have_peers_changed:
             return self._now
         deadline = min(self.jobs.deadline, self.replicator.deadline, self.rounds.deadline)
-        return min(deadline, self.aggregation.deadline) if self.aggregation else deadline
+        return min([deadline, *(each.deadline for each in (self.aggregation, self.refit) if each)])
 
     def _is_idle(self) -> bool:
         return self.rounds.is_paused or self.rounds.is_finishing
@@ -211,7 +274,7 @@ class LedgerMode(LearningMode):
         rounds = self.rounds
         model = self._context.model
         self._now = turn.now
-        self._has_lost_peer = False
+        self._have_peers_changed = False
         self._pass_on_events(turn.now)
         rounds.follow_model(turn.now, is_training=self.jobs.is_training)
         if self.aggregation is not None:
@@ -224,7 +287,10 @@ class LedgerMode(LearningMode):
             is_leaving=rounds.has_finished,
         )
         self._pass_on_events(turn.now)
-        model.end_digest = b"" if replicator.adoption.may_replace_ledger else self.ledger.digest
+        if self.refit is not None:
+            self.refit.advance(turn)
+        digest = self.refit.end_digest() if self.refit else self.ledger.digest
+        model.end_digest = b"" if replicator.adoption.may_replace_ledger else digest
         model.entries = self.ledger.entries
         model.has_finished = rounds.has_finished
 
@@ -244,6 +310,8 @@ class LedgerMode(LearningMode):
                     self.jobs.reset(vector)
                     if self.aggregation is not None:
                         self.aggregation.on_history_replaced()
+                    if self.refit is not None:
+                        self.refit.on_history_replaced()
             self.rounds.on_replication_event(event, now)
 
     # Status
@@ -276,7 +344,8 @@ class LedgerMode(LearningMode):
         """True if nothing is pending, unpublished or missing, and the sum's hash is current."""
         is_hashed = self.jobs.fingerprinted == self.ledger.digest
         is_applied = self.jobs.is_in_sync and not self.ledger.unpublished
-        return self.replicator.is_complete and is_hashed and is_applied
+        is_fitted = self.refit is None or self.refit.is_settled
+        return self.replicator.is_complete and is_hashed and is_applied and is_fitted
 
     def status(self) -> LedgerStatus:
         """Return the state of the ledger and of the sum."""
@@ -300,7 +369,8 @@ class LedgerMode(LearningMode):
             own_steps=ledger.own_entries,
             updates=peer_steps,
             unpublished=ledger.unpublished,
-            pending=jobs.pending + jobs.needs_empty_job,
+            pending=jobs.pending
+            + (jobs.needs_empty_job or bool(self.refit and self.refit.owes_layer)),
             applying=jobs.applying,
             missing=replicator.repair.missing_entries,
             state_digest=jobs.state.hex() if has_fingerprint else "",
@@ -318,6 +388,7 @@ class LedgerMode(LearningMode):
             compactions=ledger.compactions,
             participants=contributors or rounds.participants.count(self._now),
             aggregation=aggregation,
+            refit=self.refit.status() if self.refit else None,
             conflicts=tuple(
                 Conflict(
                     peer_id=peer_text(peer),

@@ -252,6 +252,11 @@ class Rounds:
         return 1 + len(self._peers)
 
     @property
+    def members(self) -> int:
+        """Like `authors`, but it also counts those whose updates are added up in the network."""
+        return self.authors if self._aggregated is None else self._aggregated.members
+
+    @property
     def may_aggregate(self) -> bool:
         """False in a planned run."""
         return self.pace.kind is RunKind.OPEN_ENDED and not self.pace.plan

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from p2pnode.protocols.aggregation.status import AggregationStatus
+from p2pnode.protocols.api.refit import RefitStatus
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,6 +103,7 @@ class LedgerStatus:
             `aggregation`, those that contribute.
         publishers: The authors whose updates are arriving now.
         aggregation: None unless the members' updates are added up in the network.
+        refit: None in `scalars` mode.
         conflicts: Peers whose history cannot be merged with this node's. One side will adopt the
             other's checkpoint.
         adoptions: Number of checkpoints that have been adopted since the start.
@@ -142,6 +144,7 @@ class LedgerStatus:
     participants: int = 0
     publishers: tuple[str, ...] = ()
     aggregation: AggregationStatus | None = None
+    refit: RefitStatus | None = None
     conflicts: tuple[Conflict, ...] = ()
     adoptions: int = 0
     on_probation: tuple[str, ...] = ()

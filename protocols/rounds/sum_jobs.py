@@ -18,14 +18,17 @@ from p2pnode.protocols.api.jobs import (
     Apply,
     Fingerprint,
     LedgerJob,
+    MeasureLayer,
     PooledStatistics,
     RollBack,
     SaveSum,
     StepsTaken,
     TakeSteps,
+    UseLayer,
 )
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.packed_ranges import DecodingView, PackedRange, decode_leading
+from p2pnode.protocols.refit.member import Refit
 from p2pnode.protocols.replication.replicator import Replicator
 from p2pnode.protocols.rounds.rounds import Rounds
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
@@ -50,12 +53,14 @@ class SumJobs:
         rounds: Rounds,
         limits: Limits,
         *,
+        refit: Refit | None,
         entry_bytes: int,
         now: float,
     ) -> None:
         self._replicator = replicator
         self._ledger = replicator.ledger
         self._rounds = rounds
+        self._refit = refit
         self._limits = limits
         self._entry_bytes = entry_bytes
         self._job: LedgerJob | None = None
@@ -142,6 +147,7 @@ class SumJobs:
         if was_idle:
             self._job = self._next_job(turn.now)
         is_on_hold = isinstance(self._job, Fingerprint | SaveSum | Adopt | RollBack)
+        is_on_hold |= isinstance(self._job, MeasureLayer | UseLayer) and self._job.cut is not None
         self._rounds.state_terms(turn, is_on_hold=is_on_hold)
         if was_idle and self._job is not None:
             turn.add(self._job)
@@ -161,6 +167,10 @@ class SumJobs:
             return SaveSum(self._ledger.vector_at(self._applied))
         if (job := adoption.take_job()) is not None:
             return job
+        if self._refit is not None:
+            is_applied = not (self.pending or self.lacks_statistics or self._ledger.unpublished)
+            if (refit_job := self._refit.take_job(now, is_applied=is_applied)) is not None:
+                return refit_job
         if can_train and has_applied_backlog:
             return self._rounds.start(now)  # Or a steady flow of entries would prevent all steps.
         if self.pending or self.needs_empty_job:

@@ -8,9 +8,12 @@ import struct
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
+
 from p2pnode.protocols.aggregation.messages import Part, Poll, Stage, sign_poll
 from p2pnode.protocols.aggregation.totals import Totals
 from p2pnode.protocols.api.phases import EndReason
+from p2pnode.protocols.api.refit import FittedLayer, RefitOutcome, RefitReport
 from p2pnode.protocols.encoding.classes import class_hashes
 from p2pnode.protocols.modest.messages import (
     ATTEMPTS_MAX,
@@ -33,6 +36,17 @@ from p2pnode.protocols.records.setup_mode import SetupRecord, Statement
 from p2pnode.protocols.records.statistics import NamedSum, Statistics
 from p2pnode.protocols.records.statistics_mode import StatisticsPart
 from p2pnode.protocols.records.store import VERSION_MAX, record_key
+from p2pnode.protocols.refit.messages import (
+    FitLeft,
+    FitPiece,
+    FitPoll,
+    LogCount,
+    Payload,
+    ResultNotice,
+    ResultWanted,
+)
+from p2pnode.protocols.refit.results import ResultBody
+from p2pnode.protocols.refit.sums import Sums, pack_coarse
 from p2pnode.protocols.replication.messages import (
     BatchesKind,
     BatchRequest,
@@ -59,7 +73,7 @@ from p2pnode.protocols.rounds.planned.progress import (
 from p2pnode.protocols.sparse.code import encode_interval
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
-from p2pnode.protocols.wire.fields import UINT_MAX
+from p2pnode.protocols.wire.fields import UINT_MAX, pack
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import ADDRESSES_MAX, LAPTOP, TEXT_BYTES_MAX
 from p2pnode.protocols.wire.members import (
@@ -188,7 +202,7 @@ def frames() -> dict[str, Message]:
         relayed = sign_offer(KEY, SCOPE, Offer(KEY.peer, 7, 8, 9, DIGEST, 10), pull=False)
         named[f"brought after {value}"] = ForwardedOffer(relayed, value)
     named["identity in use"] = IdentityInUse()
-    named |= _scalars() | _aggregation()
+    named |= _scalars() | _aggregation() | _refit()
     return named | _presence() | _rounds() | _members() | _other_records()
 
 
@@ -426,6 +440,25 @@ def _aggregation() -> dict[str, Message]:
         "part": Part(signed.id, 32, (bytes(range(40)), bytes(12)), totals.pack()),
         "part, and more": Part(signed.id, 0, (bytes(range(40)),), b""),
         "part without progress": Part(signed.id, 0, (), Totals(members=1).pack()),
+    }
+
+
+def _refit() -> dict[str, Message]:
+    """Every type of message of a refit, with every kind of payload."""
+    fit = bytes(range(8))
+    model = DIGEST[:16]
+    values = np.array([1.0, -0.5, 0.25], np.float32)
+    report = RefitReport(RefitOutcome.KEPT, 3, 610, 480)
+    layer = FittedLayer("head.weight", "head.bias", values.tobytes())
+    result = bytes(64) + pack(ResultBody(KEY.peer, 7, model, report, layer))
+    return {
+        "fit poll": FitPoll(7, fit, model, 900, (LogCount(bytes(6), 300),), fit, 120_000),
+        "fit left": FitLeft(fit),
+        "fit question": FitPiece(fit, Payload.QUESTION, 1, 0, pack_coarse(values)),
+        "fit sums": FitPiece(fit, Payload.SUMS, 1, 0, Sums(values, values).pack()),
+        "fit result": FitPiece(fit, Payload.RESULT, 0, 0, result),
+        "result notice": ResultNotice(model, True, 7, fit, False),
+        "result wanted": ResultWanted(fit),
     }
 
 

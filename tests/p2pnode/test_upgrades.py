@@ -10,15 +10,18 @@ from contextlib import closing, suppress
 
 import msgpack
 import pytest
+from safetensors.numpy import load_file
 
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.formats import DATA_DIRECTORY
 from p2pnode.protocols.api.saved_state import decode_saved_state
 from p2pnode.protocols.records.setup_mode import SETUP
+from p2pnode.protocols.refit.results import ResultBody
 from p2pnode.protocols.rounds.planned.progress import ProgressRecord
 from p2pnode.protocols.rounds.planned.saved import SavedProgress
 from p2pnode.protocols.wire.fields import RecordDecoder
+from p2pnode.protocols.wire.identity import SIGNATURE_BYTES
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.storage import documents, upgrade
 from p2pnode.storage.checkpoints import list_checkpoints
@@ -148,13 +151,24 @@ async def test_a_daemon_resumes_with_its_identity_members_and_model(tmp_path, sp
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("specimen", specimens("finished"), ids=str)
+@pytest.mark.parametrize("specimen", specimens("finished*"), ids=str)
 def test_a_finished_daemon_keeps_its_final_model(tmp_path, specimen):
     place = specimen.unpack(tmp_path)
     member = specimen.members["ann"]
     output_of(run_program(place, *member["resume"]))
     assert command("export", "out.safetensors", "--data-dir", "ann", cwd=place).returncode == 0
     assert_same_model(place / "out.safetensors", place / member["runs"][-1]["export"])
+
+
+@pytest.mark.parametrize("specimen", specimens("finished-refit"), ids=str)
+def test_reads_the_fitted_layer_that_a_finished_daemon_has_exported(tmp_path, specimen):
+    place = specimen.unpack(tmp_path)
+    [run] = read_runs(place / "ann")
+    newest = max(list_checkpoints(run.directory), key=lambda checkpoint: checkpoint.number)
+    signed = decode_saved_state(newest.memory, LAPTOP).refit
+    layer = RecordDecoder(ResultBody).unpack(signed[SIGNATURE_BYTES:], LAPTOP).layer
+    exported = load_file(place / specimen.members["ann"]["runs"][-1]["export"])
+    assert layer.values == exported[layer.weight].tobytes() + exported[layer.bias].tobytes()
 
 
 @pytest.mark.long

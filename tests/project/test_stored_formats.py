@@ -7,6 +7,7 @@ import pytest
 
 from p2pnode import formats
 from p2pnode.protocols.api.saved_state import FORMAT_VERSION, SavedState
+from p2pnode.protocols.refit.results import ResultBody
 from p2pnode.protocols.rounds.planned.saved import SavedProgress
 from p2pnode.protocols.wire.messages import RollbackOrder, RunKind
 from p2pnode.storage import upgrade
@@ -20,7 +21,7 @@ from tests.golden.shapes import field_counts
 from tests.support.specimens import current, specimens
 
 # Add a line for each new version of the data directory, and never replace one.
-FINGERPRINTS = {4: "b78bcfb37ad72be5"}
+FINGERPRINTS = {4: "b78bcfb37ad72be5", 5: "8e2c684e8949b447"}
 
 # These hold weights, and are checked when they are opened.
 WEIGHTS = ("runs/*/*.safetensors", "runs/*/checkpoints/*.safetensors", "runs/*/models/*")
@@ -31,7 +32,14 @@ def test_the_stored_records_are_those_of_their_version():
     versions = [each for each in vars(formats).values() if isinstance(each, formats.Format)]
     outside = (formats.CONFIG, formats.SCENARIO, formats.TABLE_MODEL)
     named = (Run, RollbackOrder, Checkpoint, SavedState)
-    packed = (SavedProgress, golden.SetupRecord, golden.MeasuredPart, golden.Admission, golden.Ban)
+    packed = (
+        SavedProgress,
+        golden.SetupRecord,
+        golden.MeasuredPart,
+        golden.Admission,
+        golden.Ban,
+        ResultBody,
+    )
     shape = (
         [each for each in versions if each not in outside],
         FORMAT_VERSION,

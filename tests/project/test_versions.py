@@ -14,6 +14,7 @@ FINGERPRINTS = {
     3: "7a98ae225c8b6ecc",
     4: "ed6d1d92e02c9de7",
     5: "1fec28ef962c5e34",
+    6: "edb3ad29887dc5c7",
 }
 
 # Other tests compare these files with the code.
@@ -25,6 +26,7 @@ RECORDS = (
     golden.MeasuredPart,
     golden.Presence,
     golden.ProgressRecord,
+    golden.ResultBody,
     golden.SetupRecord,
     golden.StatisticsPart,
 )

@@ -173,6 +173,7 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
             OLD_CHECKPOINTS_MAX + 1,
         ),
         "checkpoint sources": (len(mode.replicator.adoption._last_turn_at), SOURCES_MAX),
+        "refit peers": (len(mode.refit.results._peers) if mode.refit else 0, limits.links_max),
         "distrusted": (len(mode.replicator.adoption._distrusted), SOURCES_MAX),
         "on probation": (len(mode.replicator.adoption.on_probation), SOURCES_MAX),
     }

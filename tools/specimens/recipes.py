@@ -113,9 +113,9 @@ def daemons_with_ban(shop: Workshop) -> Members:
     return _stop_daemons(shop, members)
 
 
-def finished_daemons(shop: Workshop) -> Members:
+def finished_daemons(shop: Workshop, *, task: str = "plain") -> Members:
     """Daemons whose creator has ended the run with `finish`."""
-    members = _start_daemons(shop, PAIR, mode="sparse")
+    members = _start_daemons(shop, PAIR, mode="sparse", task=task)
     _record_status(shop, members)
     shop.command("ann", "finish")
     shop.wait(*PAIR)
@@ -274,6 +274,7 @@ RECIPES = {
     "models": Recipe(partial(daemons, mode="models")),
     "modest": Recipe(partial(daemons, mode="modest")),
     "finished": Recipe(finished_daemons),
+    "finished-refit": Recipe(partial(finished_daemons, task="timid"), since=5),
     "rollback": Recipe(rolled_back_daemons),
     "private": Recipe(partial(daemons, mode="sparse", task="private", names=ALONE)),
     "adapter": Recipe(partial(daemons, mode="scalars", task="adapted"), since=3),

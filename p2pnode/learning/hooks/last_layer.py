@@ -8,8 +8,10 @@ If that step has skipped a layer, other members or later steps may use it as the
 declared layer then stays, because only that is the same for all.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from functools import partial
 from weakref import WeakValueDictionary
 
@@ -17,9 +19,21 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.learning.hooks.unsaved import unsaved
+from p2pnode.protocols.api.refit import LAYER_VALUES_MAX, TENSOR_NAME_BYTES_MAX
 from p2pnode.protocols.encoding.tensors import parameters_of
 
 SEARCH_STEPS_MAX = 10  # Compiled code never shows its layers.
+WIDTH_MAX = 1 << 14  # Of a layer that is fitted, in features.
+CLASSES_MAX = 1 << 12
+
+
+@dataclass(frozen=True, slots=True)
+class NamedLayer:
+    """A layer with the names of its shared parameters. `bias` is empty if there is none."""
+
+    module: nn.Linear
+    weight: str
+    bias: str
 
 
 class LastLayer:
@@ -31,10 +45,14 @@ class LastLayer:
 
     Attributes:
         listener: Receives the inputs of each call in training, and the gradient of its outputs.
+        has_seen_gradient: True once a step has shown the layer. Compiled code never does.
+        has_sequences: True if its outputs then had more than one row for each sample.
     """
 
     def __init__(self, model: nn.Module, shared: Collection[str]) -> None:
         self.listener: Callable[[Tensor, Tensor], None] | None = None
+        self.has_seen_gradient = False
+        self.has_sequences = False
         self._candidates = [layer for layer in model.modules() if isinstance(layer, nn.Linear)]
         self._layer = self._candidates[-1] if self._candidates else None
         parameters = parameters_of(model).items()
@@ -44,6 +62,7 @@ class LastLayer:
             for layer in self._candidates
             if any(each.requires_grad and id(each) not in shared_ids for each in layer.parameters())
         }
+        self._named = _name_layers(self._candidates, model, shared)
         self._skipped = set(self._candidates) - {  # Attention only reads its layer's weights.
             layer.out_proj for layer in model.modules() if isinstance(layer, nn.MultiheadAttention)
         }
@@ -55,6 +74,11 @@ class LastLayer:
     def shared(self) -> nn.Linear | None:
         """The layer, unless it is trained locally."""
         return None if self._layer in self._local else self._layer
+
+    @property
+    def named(self) -> NamedLayer | None:
+        """The layer, if a refit may replace it."""
+        return None if self.shared is None else self._named.get(self.shared)
 
     def resume(self) -> None:
         """Watch the next step. Call this between steps."""
@@ -98,10 +122,33 @@ class LastLayer:
         if self._candidates:
             self._candidates = []
             self._layer = self._layer if self._skipped else layer
+            self.has_seen_gradient = True
+            self.has_sequences = gradient is not None and gradient.dim() != 2
         if features is None or gradient is None:
             return
         if self.listener is not None and layer is self.shared:
             self.listener(features, gradient)
+
+
+def _name_layers(
+    layers: Collection[nn.Linear], model: nn.Module, shared: Collection[str]
+) -> dict[nn.Linear, NamedLayer]:
+    """Leave out the layers that are tied, frozen, too large, or more than a product and a sum."""
+    names = defaultdict[int, list[str]](list)
+    for name, value in parameters_of(model).items():
+        names[id(value)].append(name)
+    named = {}
+    for layer in layers:
+        parameters = dict(layer.named_parameters(recurse=False))
+        weights = names[id(parameters.get("weight"))]
+        biases = [name for name in names[id(parameters.get("bias"))] if name in shared]
+        if type(layer).forward is not nn.Linear.forward or len(weights) != 1 or len(biases) > 1:
+            continue
+        is_small = (layer.in_features + 1) * layer.out_features <= LAYER_VALUES_MAX
+        is_small &= layer.in_features <= WIDTH_MAX and layer.out_features <= CLASSES_MAX
+        if is_small and weights[0] in shared and len(weights[0].encode()) < TENSOR_NAME_BYTES_MAX:
+            named[layer] = NamedLayer(layer, weights[0], "".join(biases))
+    return named
 
 
 # By the id of their layers. The hook is a plain function, because a script may pass its model to

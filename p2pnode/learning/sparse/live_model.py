@@ -23,6 +23,7 @@ from p2pnode.learning.host import Host
 from p2pnode.protocols.encoding.streamed import copy_into, sources_of
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.sparse.model import UNIT, SparseModel, check_parameters
+from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId
 
 # `replace_sum` keeps part of the old model as local progress. It is clipped to what this many
@@ -36,6 +37,7 @@ class LiveModel(SparseModel):
     Attributes:
         is_attached: False while the host's parameters are going to be replaced, or belong to the
             user. The local model is then the shared model.
+        version: Rises whenever the sum changes.
 
     Raises:
         ValueError: There are no weights, or they are not float32.
@@ -47,6 +49,7 @@ class LiveModel(SparseModel):
         shapes = {name: torch.Size(source.shape) for name, source in sources.items()}
         super().__init__(_flatten(initial, shapes, host.device), shapes, log)
         self.is_attached = False
+        self.version = 0
         self._host = host
         self._names = list(shapes)
         self._is_in_place = False
@@ -129,6 +132,14 @@ class LiveModel(SparseModel):
         return torch.cat(pieces)
 
     # Changes
+
+    def load_sum(self, counts: Mapping[LogId, int], values: Tensor | None) -> None:
+        self.version += 1
+        super().load_sum(counts, values)
+
+    def _add_to_sum(self, chunk: EntryRange, first: int, values: Tensor) -> Tensor:
+        self.version += 1
+        return super()._add_to_sum(chunk, first, values)
 
     def materialize(self) -> None:
         self.is_attached = False

@@ -45,6 +45,7 @@ class LoopHost(Host):
         self.optimizers = loop.optimizers
         self.statistics = loop.statistics
         self.labels = LabelMeter(None if budget.is_private else loop.last_layer)
+        self.refit_source = None if budget.is_private else loop.refit_source
         self.validation = None if budget.is_private else LoopValidation(loop, evaluate)
         self.adds_at_once = loop.ranks is None
         self.unshared = loop.unshared.copy()

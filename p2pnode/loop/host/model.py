@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
+import torch
 from torch import Tensor, nn
 
 from p2pnode.learning.changes import Changes
@@ -17,6 +18,7 @@ from p2pnode.learning.files.model_files import ModelLayout
 from p2pnode.learning.forward import call_model, evaluating, holding
 from p2pnode.learning.hooks.last_layer import LastLayer
 from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
+from p2pnode.learning.random_state import keeping_random_state
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.batch_statistics import using_batch_statistics
@@ -24,6 +26,7 @@ from p2pnode.loop.host.input_capture import InputCapture
 from p2pnode.loop.host.losses import RecentLosses
 from p2pnode.loop.host.parameters import SharedParameters
 from p2pnode.loop.host.rank_sync import RankSync
+from p2pnode.loop.host.refit_source import LoopRefitSource
 from p2pnode.loop.host.unshared import UnsharedTensors
 from p2pnode.protocols.api.jobs import PooledStatistics
 from p2pnode.protocols.encoding import tensors
@@ -49,6 +52,7 @@ class LoopModel:
         statistics: The running statistics that members pool.
         optimizers: Sees the optimizer steps from the first `step` until `end`.
         last_layer: Sees the linear layer that the model calls last.
+        refit_source: Keeps some batches, for a refit of that layer.
         on_given_up: Called when the local progress is discarded.
         steps: Number of optimizer steps so far.
         thread: The thread that has taken the last step.
@@ -79,6 +83,7 @@ class LoopModel:
         self.statistics = RunningStatistics(model, buffer_names)
         self.optimizers = OptimizerHook(model, names)
         self.last_layer = LastLayer(model, names)
+        self.refit_source = LoopRefitSource(model, self.last_layer, self._serving)
         self.on_given_up: Callable[[], None] = lambda: None
         self.losses = RecentLosses()
         self.steps = 0
@@ -116,6 +121,7 @@ class LoopModel:
             self._capture.after_step()
         if not self.has_ended:
             self.last_layer.resume()
+            self.refit_source.after_step()
             self._hooks = self._hooks or self.optimizers.install()
         self.parameters.masters.after_step()
         if loss is not None:
@@ -156,6 +162,7 @@ class LoopModel:
         parameters = self.parameters
         self._capture.close()
         self.last_layer.close()
+        self.refit_source.pause()
         if self._hooks is not None:
             self._hooks.close()
         self._follow_model()
@@ -232,6 +239,25 @@ class LoopModel:
                 yield
         finally:
             self.is_evaluating = False
+
+    @contextmanager
+    def _serving(self, state: Model) -> Iterator[None]:
+        """Run the model as the shared model `state`, and leave no trace in it."""
+        self._capture.close()
+        attributes = [(layer, dict(vars(layer))) for layer in self.model.modules()]
+        self.is_evaluating = True
+        try:
+            with (
+                keeping_random_state(self.model),
+                torch.no_grad(),
+                self.parameters.holding(state, is_evaluated=True),
+            ):
+                self.statistics.load(self.statistics.pooled)
+                yield
+        finally:
+            self.is_evaluating = False
+            for layer, values in attributes:  # Such as the state of a recurrent network.
+                vars(layer).update(values)
 
     def copy_forward(self) -> Callable[[Model], object] | None:
         """Return a function that computes the outputs of given weights for the captured inputs.

@@ -180,8 +180,8 @@ class SharedParameters:
                 add_in_place(live[name].data, change, master=masters.get(name))
 
     @contextmanager
-    def holding(self, state: Model) -> Iterator[None]:
-        """Temporarily load weights, which normalize as in training.
+    def holding(self, state: Model, *, is_evaluated: bool = False) -> Iterator[None]:
+        """Temporarily load weights, which normalize as in training unless the model `is_evaluated`.
 
         The model's buffers and gradients, and the training mode of each layer, are restored too.
         """
@@ -195,6 +195,8 @@ class SharedParameters:
                 parameter.grad = None
             for name, source in sources_of(state).items():
                 copy_into(live[name], source)
+            if is_evaluated:
+                self.model.eval()
             torch.clear_autocast_cache()  # It may hold copies of the previous weights.
             with (
                 torch.set_grad_enabled(torch.is_grad_enabled()),

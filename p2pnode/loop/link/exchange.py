@@ -23,7 +23,17 @@ from p2pnode.ipc.calls import Publish
 from p2pnode.learning.privacy.loop_budget import LoopBudget
 from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.loop.host.model import LoopModel
-from p2pnode.protocols.api.jobs import Applied, Apply, Inspect, Inspected, Request, SaveSum, Terms
+from p2pnode.protocols.api.jobs import (
+    Applied,
+    Apply,
+    Inspect,
+    Inspected,
+    MeasureLayer,
+    Request,
+    SaveSum,
+    Terms,
+    UseLayer,
+)
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.signals import deferring_handlers
 
@@ -164,6 +174,13 @@ class Exchange:
                 if not isinstance(error, Exception):
                     raise  # Ctrl-C is meant for the loop.
 
+    def serve(self) -> None:
+        """Do the node's work that runs the user's code."""
+        self.inspect()
+        if self._learner.refitter.is_awaited:
+            with self.reading(), _own_modes(self._model.device):
+                self._learner.refitter.observe()
+
     def end(self) -> None:
         """Leave the parameters to the script. Local progress is no longer published."""
         with deferring_handlers(), self._lock:
@@ -198,17 +215,30 @@ class Exchange:
                 self._inbox.append(request)
                 return Applied(self._learner.guard.verdict)
             case Inspect() if self._loop.has_stepped:  # It runs the user's code.
-                result: Future[Inspected] = Future()
-                self._inspections.append((request, result))
+                inspected: Future[Inspected] = Future()
+                self._inspections.append((request, inspected))
                 self._port.wake()
                 if self._loop.has_ended:
                     self.inspect()
-                return result.result()
+                return inspected.result()
         with self.reading():
-            if isinstance(request, SaveSum) and (crossed := self._crossed(request)):
-                with self._model.without(crossed):
-                    return self._learner.answer(request)
-            return self._learner.answer(request)
+            result = self._answer_as_of_request(request)
+        if self._learner.refitter.is_awaited:
+            self._port.wake()
+        return result
+
+    def _answer_as_of_request(self, request: Request[Any]) -> Any:
+        """Leave out a fragment that was still on its way when the node sent the request."""
+        match request:
+            case SaveSum(vector):
+                count = sum(prefix.count for prefix in vector if prefix.log == self._model.log)
+                if crossed := self._published_at(count):
+                    with self._model.without(crossed):
+                        return self._learner.answer(request)
+            case MeasureLayer(cut=cut) | UseLayer(cut=cut) if cut is not None:
+                if crossed := self._published_at(cut.position):
+                    request = replace(request, cut=replace(cut, beyond=(*cut.beyond, crossed)))
+        return self._learner.answer(request)
 
     def _may_wait(self, job: Apply) -> bool:
         """Own entries come back after an adoption, and the next fragment must follow them."""
@@ -219,13 +249,12 @@ class Exchange:
         is_of_peers = bool(job.add) and all(each.log != self._model.log for each in job.add)
         return self._model.is_attached and has_room and is_of_peers and not job.is_final
 
-    def _crossed(self, job: SaveSum) -> EntryRange | None:
-        """Return the fragment that was still on its way when the node sent `job`, if any."""
+    def _published_at(self, position: int) -> EntryRange | None:
+        """Return the latest fragment if it begins at this position, and is in the sum."""
         fragment = self._published
-        if fragment is None or self._model.counts.get(fragment.log, 0) <= fragment.first:
+        if fragment is None or (fragment.log, fragment.first) != (self._model.log, position):
             return None
-        count = sum(prefix.count for prefix in job.vector if prefix.log == fragment.log)
-        return fragment if count == fragment.first else None
+        return fragment if self._model.counts.get(fragment.log, 0) > position else None
 
 
 @contextmanager

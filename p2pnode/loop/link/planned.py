@@ -13,7 +13,14 @@ from functools import partial
 from hashlib import sha256
 
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
-from p2pnode.ipc.calls import ApplyArrived, CallMean, ReportSteps, ShareGradient, StateDigest
+from p2pnode.ipc.calls import (
+    ApplyArrived,
+    AwaitRefit,
+    CallMean,
+    ReportSteps,
+    ShareGradient,
+    StateDigest,
+)
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.link.node_process import NodeProcess
 from p2pnode.loop.link.returning import describe_catching_up
@@ -22,6 +29,7 @@ from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.effects import GradientsGathered, MeanReturned
 from p2pnode.protocols.api.gradients import StepKind
+from p2pnode.protocols.api.refit import RefitObstacle
 from p2pnode.protocols.rounds.planned.progress import CALL_DIGEST_BYTES, MEAN_VALUES_MAX
 from p2pnode.protocols.wire.quoting import list_names
 
@@ -32,6 +40,8 @@ REPORTS_PER_PLAN_MIN = 400
 # The members compare their shared models at most this often. The pauses add up to a minute.
 COMPARISONS_MAX = 12
 FIRST_PAUSE_S = 0.015
+# After a refit that keeps no layer, twice as many calls go without one, up to this number.
+REFIT_PAUSE_MAX = 8
 UNLINKED_S_MAX = 90.0  # Longer than any pause between two dials.
 LINK_CHECK_S = 5.0
 _NO_RESULT = MeanReturned(values=(), callers=1, is_unanimous=True, unmatched=())
@@ -70,6 +80,8 @@ class PlannedRun:
         self._reported_steps = loop.steps
         self._reported_at = 0.0
         self._warnings: set[str] = set()
+        self._refit_pause = 0
+        self._calls_until_refit = 0
         self._is_level = False  # Whether its last step has counted.
 
     def report_if_due(self) -> None:
@@ -155,7 +167,9 @@ class PlannedRun:
             )
         self.has_unequal_means = True
 
-    def agree_on_model(self, load_model: Callable[[bool], bytes]) -> None:
+    def agree_on_model(
+        self, load_model: Callable[[bool], bytes], has_layer: Callable[[], bool]
+    ) -> None:
         """Wait for the other members, until all have loaded the same shared model.
 
         Each loads the model before it states its digest, because the first to get the result may
@@ -165,10 +179,14 @@ class PlannedRun:
         Args:
             load_model: Takes whether other members have come. It loads the shared model, and
                 returns what identifies that model on rank 0.
+            has_layer: Returns True on rank 0 if that model has a fitted last layer.
         """
         with_node = self._waiting.with_node
+        self._calls_until_refit -= 1
+        wants_refit = self._calls_until_refit < 0 or self._loop.steps >= self.plan
         for attempt in range(COMPARISONS_MAX):
-            arrival: MeanReturned = with_node(self._arrive, MeanReturned)
+            arrive = partial(self._arrive, wants_refit=wants_refit)
+            arrival: MeanReturned = with_node(arrive, MeanReturned)
             model = load_model(arrival.callers > 1)
             if arrival.is_open:
                 is_same = with_node(
@@ -177,10 +195,18 @@ class PlannedRun:
             else:  # The members have made this call earlier.
                 is_same = arrival.is_unanimous
             if is_same:
-                return
+                break
+        if has_layer():
+            self._refit_pause = self._calls_until_refit = 0
+        elif wants_refit:
+            self._calls_until_refit = self._refit_pause
+            self._refit_pause = min(REFIT_PAUSE_MAX, max(1, 2 * self._refit_pause))
 
-    def _arrive(self, node: NodeProcess) -> MeanReturned:
+    def _arrive(self, node: NodeProcess, *, wants_refit: bool) -> MeanReturned:
         arrival = self._ask(node, StateDigest("model"))
+        may_lead = self._loop.refit_source.obstacle is RefitObstacle.NONE
+        if wants_refit and may_lead and arrival.is_open and arrival.callers > 1:
+            self._waiting.for_members(node.submit(AwaitRefit()).done)
         apply_arrived(node, self._waiting)
         return arrival
 

@@ -114,7 +114,7 @@ class Waiting:
             if ranks is not None:
                 ranks.broadcast_int(_Command.WAIT)
             if self.exchange is not None:
-                self.exchange.inspect()
+                self.exchange.serve()
             self._node.wait(POLL_S)
 
     def for_members(self, is_done: Callable[[], bool]) -> None:

@@ -15,6 +15,7 @@ from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.api.phases import Phase
+from p2pnode.protocols.api.refit import RefitObstacle
 from p2pnode.protocols.encoding.streamed import is_finite
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.rounds.planned.status import MemberProgress
@@ -113,6 +114,17 @@ class Ending:
         if self._node.pace.phase is not Phase.OVER:
             self._waiting.until(is_delivered)
         self._wait_for(ApplyArrived())
+
+    def suggest_refit(self) -> None:
+        """Name `refit_with` if the members' data differ, and only that call is missing."""
+        learner = self._session.learner
+        lacks_inputs = learner.rounds.find_refit_obstacle() is RefitObstacle.NO_INPUTS
+        has_drift = learner.outer_step.has_drift or learner.outer_step.has_corrected
+        if lacks_inputs and has_drift and not learner.refitter.names:
+            notify(
+                "the last layer was not refit, because p2pnode can't run this script's model",
+                "if it is a classifier, call swarm.refit_with(loader, compute_loss) after join()",
+            )
 
     def choose(self, run: Run, local: Model, *, has_loaded: bool, has_waited: bool) -> Outcome:
         """Decide whether the shared weights replace `local`, and save those if so."""

@@ -170,7 +170,7 @@ class Stepper:
             is_ahead = member.planned is not None and member.planned.is_ahead(node)
             return node.is_running and (is_ahead or exchange.owes_fragment)
 
-        exchange.inspect()
+        exchange.serve()
         if must_wait():
             member.waiting.for_members(lambda: exchange.work() is not None or not must_wait())
             return _Next.EXCHANGE

@@ -19,7 +19,8 @@ from p2pnode.protocols.encoding.streamed import StreamedModel, copy_into, source
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Hold:
     has_waited: bool
-    checksums: list[float]
+    fitted: list[str]  # The names of a fitted layer, from which training must not continue.
+    checksums: dict[str, float]
 
 
 class WeightSwap:
@@ -62,7 +63,8 @@ class WeightSwap:
             if self._member.has_local_weights and not self.is_swapped:
                 self._swap_in(collective=True, wait=wait)
                 self._backup = self._without_untouched(self._backup)
-                self._hold = _Hold(has_waited=wait, checksums=self._checksums())
+                fitted = self._member.waiting.on_rank_zero(self._fitted_names, list[str])
+                self._hold = _Hold(has_waited=wait, fitted=fitted, checksums=self._checksums())
 
     def release(self) -> None:
         """Undo `hold`, unless the script has changed the weights since.
@@ -74,9 +76,15 @@ class WeightSwap:
             self._hold = None
             if self._open_blocks:
                 return
-            if hold is not None and self._checksums() != hold.checksums:
-                self._backup = {}
+            if hold is not None and (checksums := self._checksums()) != hold.checksums:
+                self._backup = self._behind_fitted_layer(hold, checksums)
             self._restore()
+
+    def _behind_fitted_layer(self, hold: _Hold, checksums: dict[str, float]) -> tensors.Model:
+        """Return the local values of a fitted layer that the script has not changed itself."""
+        sources = sources_of(self._backup)
+        names = [name for name in hold.fitted if checksums.get(name) == hold.checksums.get(name)]
+        return StreamedModel({name: sources[name] for name in names if name in sources})
 
     @contextmanager
     def block(self, *, wait: bool) -> Iterator[None]:
@@ -140,6 +148,7 @@ class WeightSwap:
         loop = self._loop
         self.is_used = True
         loop.last_layer.pause()  # The script may trace or export its model now.
+        loop.refit_source.pause()
         if not member.has_local_weights:
             self._backup = self._back_up()
             return
@@ -167,7 +176,9 @@ class WeightSwap:
         member = self._member
         planned = member.require_plan("shared") if wait else None
         if planned is not None and member.state is State.TRAINING:
-            planned.agree_on_model(partial(self._load, collective=collective))
+            planned.agree_on_model(
+                partial(self._load, collective=collective), lambda: bool(self._fitted_names())
+            )
             if member.trainer is not None:
                 member.session.learner.rounds.end_epoch()
             return
@@ -175,6 +186,10 @@ class WeightSwap:
         if member.node is not None and self._loop.ranks is None and not member.loads.has_loaded:
             apply_arrived(member.node, member.waiting)
         self._load(has_company=False, collective=collective)
+
+    def _fitted_names(self) -> list[str]:
+        member = self._member
+        return [] if member.trainer is None else member.session.learner.refitter.names
 
     def _load(self, has_company: bool, *, collective: bool) -> bytes:
         """Replace the local weights by the shared ones. Return what identifies those, on rank 0.
@@ -209,11 +224,13 @@ class WeightSwap:
                     copy_into(value, sources[name])
         self._member.loads.accept()
 
-    def _checksums(self) -> list[float]:
+    def _checksums(self) -> dict[str, float]:
         """Not from the model's parameters, which FSDP may leave unsharded after a validation."""
         names = self._member.loads.names
-        state = tensors.named_tensors(self._loop.model)
-        return compute_checksums(value for name, value in state if name in names)
+        state = {
+            name: each for name, each in tensors.named_tensors(self._loop.model) if name in names
+        }
+        return dict(zip(state, compute_checksums(state.values()), strict=True))
 
     def _without_untouched(self, backup: tensors.Model) -> tensors.Model:
         """Leave out what `_swap_in` does not load, so that a script may change that for good."""

@@ -12,6 +12,7 @@ from typing import Any
 from p2pnode.errors import ConfigError, DiskError, P2PNodeError, with_hints
 from p2pnode.ipc.calls import (
     ApplyArrived,
+    AwaitRefit,
     AwaitUpdates,
     Banned,
     CallMean,
@@ -54,6 +55,7 @@ from p2pnode.protocols.api.effects import (
     MeanReturned,
     PaceChanged,
     RecipientsAdded,
+    RefitSettled,
     SetupChecked,
     TermsChanged,
 )
@@ -65,6 +67,7 @@ from p2pnode.protocols.api.events import (
     LoopAdvanced,
     MeanCalled,
     PublishStatistics,
+    RefitWanted,
     SetupMeasured,
 )
 from p2pnode.protocols.api.jobs import Request, Terms
@@ -107,6 +110,7 @@ class LoopNode(Node):
         self._mean: asyncio.Future[MeanReturned] | None = None
         self._gathered: asyncio.Future[GradientsGathered] | None = None
         self._setup_checked = asyncio.Event()
+        self._refit_settled = asyncio.Event()
         self._linked_at = time.monotonic()  # When it last had a peer.
         self._refused_since = math.inf  # By the creator, since then.
         self._expects_peers = False  # `join` reports its own waits.
@@ -158,6 +162,10 @@ class LoopNode(Node):
             case ApplyArrived():
                 await until_applied(self._driver)
                 self._check_running()
+            case AwaitRefit():
+                self._refit_settled.clear()
+                self._driver.post_event(RefitWanted())
+                await self._refit_settled.wait()
             case ReadProgress():
                 return self._progress()
             case ReportSteps(steps, published_steps, is_joining):
@@ -225,6 +233,8 @@ class LoopNode(Node):
                 self._mean.set_result(effect)
             case GradientsGathered() if self._gathered is not None and not self._gathered.done():
                 self._gathered.set_result(effect)
+            case RefitSettled():
+                self._refit_settled.set()
             case RecipientsAdded(names):
                 self._send(Notice(f"sending gradients to {', '.join(map(quote, names))}"))
             case SetupChecked(difference):

@@ -30,7 +30,17 @@ from p2pnode.protocols.api.effects import (
     TrainModel,
 )
 from p2pnode.protocols.api.events import Event, Merged, ModelTrained
-from p2pnode.protocols.api.jobs import Adopt, Apply, LedgerJob, RollBack, StepsTaken, Terms
+from p2pnode.protocols.api.jobs import (
+    Adopt,
+    Apply,
+    LedgerJob,
+    MeasureLayer,
+    RollBack,
+    SolveLayer,
+    StepsTaken,
+    Terms,
+    UseLayer,
+)
 from p2pnode.status.privacy import describe_privacy_spent
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.directory import BUDGET_FILE
@@ -106,7 +116,7 @@ class JobRunner:
             job: The job.
             back_off: Waits for a number of seconds. It is called while training keeps diverging.
         """
-        if not isinstance(job, Fingerprint | SaveSum | Inspect):
+        if not isinstance(job, Fingerprint | SaveSum | Inspect | MeasureLayer | SolveLayer):
             self._progress.metrics.record_change()
         match job:
             case TrainModel():
@@ -221,7 +231,7 @@ class JobRunner:
         failure = await self._ledger_jobs.run(job)
         duration_s = time.monotonic() - started
         self._progress.spent_s["exchanging"] += duration_s
-        if isinstance(job, Apply | Adopt | RollBack):
+        if isinstance(job, Apply | Adopt | RollBack | UseLayer):
             self._progress.version.advance()
         if isinstance(job, SaveSum):
             saved = self._ledger_jobs.ledger_checkpoint

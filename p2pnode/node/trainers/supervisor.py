@@ -32,6 +32,7 @@ from p2pnode.ipc.messages import (
     Predict,
     Ready,
     RestoreResult,
+    RestoreSum,
     SaveModel,
     Start,
     TrainerSettings,
@@ -42,7 +43,16 @@ from p2pnode.node.trainers.child import ChildProcess, CrashError
 from p2pnode.node.trainers.client import LedgerContents
 from p2pnode.node.trainers.entry_ranges import restore_requests
 from p2pnode.node.trainers.serializer import RequestSerializer
-from p2pnode.protocols.api.jobs import Merged, ModelTrained, Request, TakeSteps
+from p2pnode.protocols.api.jobs import (
+    Adopt,
+    Apply,
+    Merged,
+    ModelTrained,
+    Request,
+    StepsTaken,
+    TakeSteps,
+    UseLayer,
+)
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.storage.durable import temporary_path
 
@@ -80,6 +90,7 @@ class TrainerSupervisor:
         # Its digest and steps are kept up to date, and name the model for the next child.
         self._last: Ready | None = None
         self._ledger_contents: LedgerContents | None = None
+        self._layer: UseLayer | None = None  # Fitted for the current sum.
         self._is_sum_lost = False  # True until `SumLost` has reported it.
         # The newest comes first. The node may never commit it, so its predecessor is kept too.
         self._checkpoints = [settings.resume] if settings.resume else []
@@ -233,6 +244,12 @@ class TrainerSupervisor:
     def _record_result(self, request: Request[Any], result: object) -> None:
         """Remember the state that a new child needs."""
         assert self._last is not None, "a child that answers was started"
+        has_added = isinstance(request, Apply) and bool(request.add)
+        has_published = isinstance(result, StepsTaken) and bool(result.codes)
+        if isinstance(request, UseLayer):
+            self._layer = request if request.cut is not None else None
+        elif has_added or has_published or isinstance(request, Adopt | RestoreSum):
+            self._layer = None
         match result:
             case ModelTrained(digest=digest, steps=steps):
                 self._last = replace(self._last, digest=digest, steps=self._last.steps + steps)
@@ -302,6 +319,8 @@ class TrainerSupervisor:
             result = await self._ask(restore)
             for part in parts:
                 await self._ask(part)
+            if self._layer is not None and not self._is_sum_lost:
+                await self._ask(self._layer)
         except ConfigError, DiskError:
             await self._close_child()  # It must not continue with a different sum.
             raise

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -60,6 +61,10 @@ class TaskHost(Host):
         self.optimizers = OptimizerHook(local.model, self.names)
         self._last_layer = None if signals.is_private else LastLayer(local.model, self.names)
         self.labels = LabelMeter(self._last_layer)
+        if self._last_layer is not None:
+            self.refit_source = signals.make_refit_source(
+                self._last_layer, partial(self.holding, is_shared=True), lambda: local.steps
+            )
         self.statistics = RunningStatistics(local.model, buffer_names)
         self._samples = 0
         self.local = local

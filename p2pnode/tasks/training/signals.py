@@ -13,8 +13,10 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.files.model_files import copy_trained_state
 from p2pnode.learning.forward import call_model, evaluating, holding, remember
+from p2pnode.learning.hooks.last_layer import LastLayer
 from p2pnode.learning.models import HeartbeatModel
 from p2pnode.learning.random_state import keeping_random_state
+from p2pnode.learning.refit.observing import RefitSource
 from p2pnode.learning.score import Holding, Validation
 from p2pnode.learning.setup import InputMeter
 from p2pnode.protocols.api.setup import INPUTS_MIN
@@ -31,6 +33,7 @@ from p2pnode.tasks.evaluation import (
 from p2pnode.tasks.running_statistics import measure_statistics, tracked_statistics
 from p2pnode.tasks.samples import Batch
 from p2pnode.tasks.training.local_data import UnrestrictedData
+from p2pnode.tasks.training.refit_source import TaskRefitSource
 from p2pnode.tasks.training.rng_state import RandomStream, make_rng
 from p2pnode.tasks.training.validation import MODEL_FAILURES, TaskValidation
 
@@ -83,6 +86,12 @@ class DataSignals:
 
     def make_validation(self, holding: Holding) -> Validation | None:
         """Return the means of scoring models on a new draw of validation samples."""
+        return None
+
+    def make_refit_source(
+        self, last_layer: LastLayer, holding: Holding, count_steps: Callable[[], int]
+    ) -> RefitSource | None:
+        """Return the means of observing samples for a refit; see `TaskRefitSource`."""
         return None
 
     def raw_data(self) -> UnrestrictedData:
@@ -164,6 +173,13 @@ class RawSignals(DataSignals):
 
     def make_validation(self, holding: Holding) -> Validation | None:
         return TaskValidation(self._task, self._data.test, self._rng, holding, self._beat)
+
+    def make_refit_source(
+        self, last_layer: LastLayer, holding: Holding, count_steps: Callable[[], int]
+    ) -> RefitSource | None:
+        return TaskRefitSource(
+            self._data, last_layer, holding=holding, count_steps=count_steps, beat=self._beat
+        )
 
     def raw_data(self) -> UnrestrictedData:
         return self._data

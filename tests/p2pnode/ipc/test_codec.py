@@ -23,6 +23,13 @@ from p2pnode.ipc.errors import TrainerError
 from p2pnode.node.trainers.child import CrashError
 from p2pnode.protocols.api import jobs
 from p2pnode.protocols.api.jobs import NoisySteps
+from p2pnode.protocols.api.refit import (
+    FittedLayer,
+    ModelCut,
+    RefitObstacle,
+    RefitOutcome,
+    RefitReport,
+)
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
@@ -126,6 +133,18 @@ EXCHANGES: list[tuple[jobs.Request[Any], Any]] = [
     (jobs.SaveSum(VECTOR), SAVED),
     (jobs.Inspect(ONE), jobs.Inspected(VECTOR, jobs.Verdict.SUSPECT, "worse")),
     (jobs.Adopt(ONE, keep=0.5, probation_rounds=8), jobs.Adopted()),
+    (
+        jobs.MeasureLayer(cut=ModelCut(position=3, is_copied=True), layer=b"id", question=b"q"),
+        jobs.LayerMeasured(sums=b"s", layer=b"id", obstacle=RefitObstacle.NONE),
+    ),
+    (
+        jobs.SolveLayer(b"s"),
+        jobs.LayerSolved(report=RefitReport(RefitOutcome.NO_GAIN, 2, 9, 9, (1,))),
+    ),
+    (
+        jobs.UseLayer(FittedLayer("weight", "bias", bytes(8)), ModelCut(position=0)),
+        jobs.LayerUsed(),
+    ),
     (m.RestoreSum(ONE, ((ME, 5),)), m.RestoreResult(SAVED)),
     (m.RebuildSum(Path("/checkpoint"), VECTOR), SAVED),
     (m.RestoreSum(None, (), discard_progress=True), m.RestoreResult(None)),

@@ -47,6 +47,11 @@ def plain(shard: Shard) -> Task:
     )
 
 
+def timid(shard: Shard) -> Task:
+    """Return a task that learns so slowly that a refit of its last layer always gains."""
+    return replace(plain(shard), optimizer=partial(torch.optim.SGD, lr=LEARNING_RATE / 100))
+
+
 def private(shard: Shard) -> Task:
     """Return a task whose privacy budget outlasts the specimen's run."""
     budget = p2pnode.Private(epsilon=8, steps=20_000)

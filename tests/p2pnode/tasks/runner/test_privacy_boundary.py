@@ -173,11 +173,11 @@ def test_a_private_node_states_its_rate_and_stride_but_no_loss_or_input_scale(
 def test_disclosure_knows_every_field_of_a_round() -> None:
     """Before extending this set, filter the new field in `disclosed_round` if it needs that."""
     names = {field.name for kind in (ModelTrained, StepsTaken) for field in fields(kind)}
-    filtered = {"loss", "samples", "trouble", "statistics", "class_means"}
+    filtered = {"loss", "samples", "trouble", "statistics", "class_means", "refit_obstacle"}
     update = {"digest", "size", "leaves", "first", "codes", "steps", "spent"}
     update |= {"verdict"}  # A private node's scorer uses no data.
     update |= {"strides"}  # They follow from noisy steps, and from the peers' headers.
-    update |= {"drift"}  # It follows from noisy steps, and the core does not read it.
+    update |= {"drift"}  # It follows from noisy steps.
     update |= {"may_freeze"}  # It follows from the settings and the optimizers.
     update |= {"is_partial", "is_waiting", "is_last"}  # They follow from the terms and noisy steps.
     update |= {"poll", "has_new_variate"}  # They follow from the terms and noisy steps.

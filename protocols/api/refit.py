@@ -1,0 +1,102 @@
+"""What the core, the trainer and the status know about a refit; see `protocols.refit`."""
+
+from dataclasses import dataclass, field
+from enum import Enum, IntEnum
+from typing import Annotated
+
+from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.fields import Cap
+
+LAYER_VALUES_MAX = 1 << 20  # Such as 1,000 classes with 1,024 features, or 100 with 10,000.
+LAYER_BYTES_MAX = 4 * LAYER_VALUES_MAX
+LAYER_ID_BYTES = 8
+TENSOR_NAME_BYTES_MAX = 512
+NAMED_CLASSES_MAX = 8
+EXCHANGES_MAX = 10  # In one refit.
+LOSS_UNITS = 1000  # Per nat.
+
+
+class RefitOutcome(IntEnum):
+    """How a refit has ended. Except with `KEPT`, the trained layer stays."""
+
+    KEPT = 0
+    NO_GAIN = 1
+    ONE_MEMBER = 2  # No other has sent sums.
+    LACKS_CLASSES = 3
+    HARMS_CLASSES = 4
+
+
+class RefitObstacle(Enum):
+    """Why a member sends no sums. It still uses the layer that the others have fitted."""
+
+    NONE = "none"
+    OFF = "off"  # By a setting, a privacy budget or a data cap.
+    UNTRAINED = "untrained"  # It has not published a step yet, or only evaluates.
+    DROPS_ROUNDS = "drops-rounds"
+    NO_LAYER = "no-layer"  # The last layer is not linear, shared, untied and small enough.
+    NO_INPUTS = "no-inputs"  # The script's inputs can't be passed to its model again.
+    OTHER_LOSS = "other-loss"  # The gradients are not those of a known cross-entropy.
+    FEW_SAMPLES = "few-samples"
+
+
+@dataclass(frozen=True, slots=True)
+class FittedLayer:
+    """The values of a last layer.
+
+    Attributes:
+        weight: The name of its matrix, or empty if there is no layer.
+        bias: The name of its bias, or empty if that is not trained.
+        values: The matrix and then the bias, as little-endian 32-bit floats.
+    """
+
+    weight: Annotated[str, Cap(TENSOR_NAME_BYTES_MAX)] = ""
+    bias: Annotated[str, Cap(TENSOR_NAME_BYTES_MAX)] = ""
+    values: Annotated[bytes, Cap(LAYER_BYTES_MAX)] = field(default=b"", repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class RefitReport:
+    """What a refit has found.
+
+    Attributes:
+        members: The number of members that have sent sums.
+        loss_before: The trained layer's loss on their held-out samples, in `LOSS_UNITS`.
+        loss_after: That of the best fitted layer.
+        classes: The first few that are lacking or would be harmed.
+    """
+
+    outcome: RefitOutcome
+    members: int = 0
+    loss_before: int = 0
+    loss_after: int = 0
+    classes: Annotated[tuple[int, ...], Cap(NAMED_CLASSES_MAX)] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ModelCut:
+    """Names one shared model exactly: the trainer's sum, without its latest entries.
+
+    Attributes:
+        position: The next position of this node's log. A loop may have published beyond it.
+        beyond: The entries to leave out, in the order of their logs.
+        is_copied: True if the model must outlast further updates.
+    """
+
+    position: int
+    beyond: tuple[EntryRange, ...] = ()
+    is_copied: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RefitStatus:
+    """A member's view of the refit.
+
+    Attributes:
+        report: On the latest refit, or None if there was none.
+        is_used: True while this member serves a model with a fitted layer.
+        obstacle: Why this member sends no sums.
+    """
+
+    report: RefitReport | None = None
+    is_used: bool = False
+    obstacle: RefitObstacle = RefitObstacle.UNTRAINED

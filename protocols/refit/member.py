@@ -1,0 +1,439 @@
+"""One member's part in refits: lead, answer, and have the trainer serve the result.
+
+1. At one of the `occasions`, a member has its trainer measure the trained layer, and sends a poll.
+2. Each member waits until it has the poll's model, and adds its own sums on the way up the `tree`.
+3. The leader's trainer takes a step, and asks for the sums at the new layer.
+4. After at most ten exchanges, the leader signs the result, and `results` brings it to all.
+
+A member that can't send sums still passes messages on, and uses the result. At the end of a run,
+the members agree on the layer together with the ledger.
+"""
+
+import math
+from dataclasses import replace
+from hashlib import sha256
+
+from p2pnode.protocols.api.effects import RefitSettled
+from p2pnode.protocols.api.jobs import (
+    Drift,
+    LabelCheck,
+    LayerMeasured,
+    LayerSolved,
+    MeasureLayer,
+    RefitJob,
+    SolveLayer,
+    StepsTaken,
+    UseLayer,
+)
+from p2pnode.protocols.api.links import Link
+from p2pnode.protocols.api.refit import (
+    FittedLayer,
+    ModelCut,
+    RefitObstacle,
+    RefitOutcome,
+    RefitReport,
+    RefitStatus,
+)
+from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.learning_mode import ModeContext
+from p2pnode.protocols.ledger.ledger import Ledger
+from p2pnode.protocols.ledger.settings import SparseSettings
+from p2pnode.protocols.refit.cuts import entries_beyond, list_counts
+from p2pnode.protocols.refit.messages import (
+    ID_BYTES,
+    MODEL_BYTES,
+    WAIT_MS_MAX,
+    FitLeft,
+    FitPiece,
+    FitPoll,
+    LogCount,
+    RefitMessage,
+    ResultNotice,
+    ResultWanted,
+)
+from p2pnode.protocols.refit.occasions import Occasions, Rounds
+from p2pnode.protocols.refit.results import Result, ResultBody, Results
+from p2pnode.protocols.refit.sums import Sums
+from p2pnode.protocols.refit.tree import Fit, Tree
+from p2pnode.protocols.wire.fields import UINT_MAX, malformed
+from p2pnode.protocols.wire.identity import PeerId
+
+# For the poll's model to arrive, and for a script to reach its next step.
+OWN_WAIT_S = 15.0
+RETRY_S_MIN = 0.01  # Between two questions to a script that has not measured yet.
+RETRY_FRACTION = 1 / 4  # Of the wait so far.
+LEADS_MAX = 2  # For one model, and for one wait of a script.
+BEYOND_ROUNDS_MAX = 8  # That a member takes out of its sum to get the poll's model.
+_INCOMPLETE = (RefitOutcome.ONE_MEMBER, RefitOutcome.LACKS_CLASSES)
+
+
+class Refit:
+    """Applies the rules in the module docstring. Call `advance` after each change."""
+
+    def __init__(
+        self, ledger: Ledger, rounds: Rounds, settings: SparseSettings, context: ModeContext
+    ) -> None:
+        self.results = Results(context)
+        self._ledger = ledger
+        self._rounds = rounds
+        self._context = context
+        self._is_on = settings.refit and settings.check_labels
+        self._tree = Tree(context.active)
+        self._occasions = Occasions(
+            ledger, rounds, context, update_entries=settings.entries_per_round
+        )
+        self._now = context.now
+        self._number = 0  # The highest of any poll.
+        self._obstacle = RefitObstacle.UNTRAINED  # As the trainer has last reported.
+        self._corrects_drift = False
+        self._report: RefitReport | None = None
+        # The shared model, and what this member has done for it.
+        self._basis: tuple[bytes, bytes] = (b"", b"")
+        self._model = b""
+        self._leads = 0
+        self._has_measured = False
+        self._wanted_leads = 0
+        # What the trainer does, holds and serves.
+        self._asked: tuple[Fit, int] | None = None  # The exchange of the running job.
+        self._retry_at = -math.inf
+        self._held: tuple[bytes, bool] | None = None  # A model, and whether it is a copy.
+        self._kept: Result | None = None  # Of an earlier model, in an open-ended run.
+        self._served: bytes | None = b""  # The id of a result. None forces a job.
+        self._is_using = False  # True while that job runs.
+        self._follow_model(context.now)
+
+    # Events
+
+    def on_trained(self, result: StepsTaken) -> None:
+        """Record whether the trainer could send sums."""
+        self._obstacle = result.refit_obstacle or self._obstacle
+        if not result.is_partial:
+            self._corrects_drift = result.drift is Drift.CORRECTED
+
+    def on_wanted(self) -> None:
+        """Record that the script waits for a refit. `RefitSettled` follows."""
+        self._occasions.is_wanted = True
+        self._wanted_leads = 0
+
+    def on_history_replaced(self) -> None:
+        """Give up what belongs to the former sum. The running job has no result."""
+        self._asked = None
+        self._held = None
+        self._kept = None
+        self._served = None if self._served else self._served
+        self._is_using = False
+        if (fit := self._tree.fit) is not None:
+            fit.is_answered |= fit.parent is None
+            fit.ends_at = self._now
+
+    def on_measured(self, result: LayerMeasured, turn: Turn) -> None:
+        """Add this member's sums."""
+        self._obstacle = result.obstacle or self._obstacle
+        if (fit := self._take_asked()) is None or not fit.awaits_own:
+            return
+        if result.is_pending:
+            waited_s = turn.now - fit.began_at
+            self._retry_at = turn.now + max(RETRY_S_MIN, RETRY_FRACTION * waited_s)
+            return
+        fit.awaits_own = False
+        fit.has_own = bool(result.sums)
+        self._has_measured |= fit.poll.model == self._model
+        if result.sums:
+            fit.add(Sums.unpack(result.sums))
+        if fit.parent is None and not result.sums:
+            self._leads = LEADS_MAX
+            self._held = None
+            self._tree.give_up(turn)
+        elif not fit.poll.layer:
+            self._tree.announce(fit, result.layer, turn)
+
+    def on_solved(self, result: LayerSolved, turn: Turn) -> None:
+        """Ask the next question, or publish the result."""
+        if (fit := self._take_asked()) is None:
+            return
+        if result.question:
+            self._tree.ask(fit, result.question, turn)
+        elif result.report is None:  # The training process was restarted.
+            self._tree.give_up(turn)
+        else:
+            me = self._context.identity.peer
+            body = ResultBody(me, fit.poll.number, fit.poll.model, result.report, result.layer)
+            self._finish(fit, Result.sign(body, self._context), turn)
+
+    def on_used(self) -> None:
+        """Record that `UseLayer` is done."""
+        self._is_using = False
+
+    def _take_asked(self) -> Fit | None:
+        """Return the refit of the job that has ended, unless that has moved on."""
+        fit = self._tree.fit
+        asked = self._asked
+        self._asked = None
+        return fit if fit is not None and asked == (fit, fit.exchange) else None
+
+    def _finish(self, fit: Fit, result: Result, turn: Turn) -> None:
+        self._tree.finish(fit, result.data, turn)
+        self._report = result.body.report
+        self._occasions.on_result(has_layer=result.has_layer)
+        if not fit.poll.counts:
+            self.results.offer(result, turn.now)
+            return
+        self._kept = None
+        self._served = None  # The trainer may drop its copy.
+        if result.has_layer and self._held == (result.body.model, True):
+            self._kept = result
+            self._occasions.on_model_kept()
+
+    # Peers
+
+    def on_message(self, link: Link, message: RefitMessage, turn: Turn) -> None:
+        """Process a peer's message, or raise `RemoteError`."""
+        peer = link.peer
+        fit = self._tree.fit
+        match message:
+            case FitPoll() if self.results.is_final:
+                turn.send(peer, FitLeft(message.id))
+            case FitPoll():
+                self._number = max(self._number, message.number)
+                if self._tree.on_poll(peer, message, turn):
+                    self._occasions.on_fit_begun(message.id)
+                    self._retry_at = -math.inf
+            case FitLeft() if fit is not None and fit.poll.id == message.id:
+                self._tree.on_left(peer, turn)
+            case FitPiece() if fit is not None and self._tree.awaits(peer, message):
+                if (data := self._tree.on_piece(fit, peer, message, turn)) is not None:
+                    result = Result.verify(data, self._context)
+                    if result.body.model != fit.poll.model:
+                        raise malformed("result of a refit for another model")
+                    self._finish(fit, result, turn)
+            case FitPiece() if self.results.awaits(peer, message):
+                self.results.on_piece(peer, message, turn.now)
+            case FitPiece():
+                link.charge(turn.now, self._context.limits)
+            case ResultNotice():
+                self.results.on_notice(peer, message)
+            case ResultWanted():
+                self.results.on_wanted(peer, message, turn)
+
+    def on_peer_lost(self, peer: PeerId, turn: Turn) -> None:
+        """Go on without a peer."""
+        self._tree.on_left(peer, turn)
+        self.results.on_peer_lost(peer)
+
+    def exclude(self, peer: PeerId) -> None:
+        """Stop serving a banned member's layer."""
+        self.results.exclude(peer)
+        if self._kept is not None and self._kept.body.author == peer:
+            self._kept = None
+
+    # Progress
+
+    def advance(self, turn: Turn) -> None:
+        """Follow the shared model and the time."""
+        self._now = turn.now
+        self._follow_model(turn.now)
+        self.results.advance(turn)
+        if (fit := self._tree.fit) is not None:
+            self._supervise(fit, turn)
+        if self._kept is not None and self._is_kept_model_outdated:
+            self._kept = None
+        if self._occasions.is_wanted and self.is_settled:
+            self._occasions.is_wanted = False
+            turn.add(RefitSettled())
+
+    def _follow_model(self, now: float) -> None:
+        basis = (self._ledger.digest, self._rounds.statistics.values)
+        if basis == self._basis:
+            return
+        self._basis = basis
+        self._model = sha256(b"".join(basis)).digest()[:MODEL_BYTES]
+        self._leads = 0
+        self._has_measured = False
+        self._occasions.on_model_changed(now)
+        self.results.follow_model(self._model)
+
+    def _supervise(self, fit: Fit, turn: Turn) -> None:
+        is_leader = fit.parent is None
+        is_outdated = is_leader and not fit.poll.counts and fit.poll.model != self._model
+        is_late = turn.now >= fit.began_at + OWN_WAIT_S and not fit.exchange
+        lacks_own = is_late and fit.awaits_own and self._asked is None
+        if is_outdated or self.results.is_final or (lacks_own and is_leader):
+            self._tree.give_up(turn)
+        elif lacks_own:
+            fit.awaits_own = False
+        self._tree.advance(turn)
+
+    @property
+    def _is_kept_model_outdated(self) -> bool:
+        if self._rounds.pace.has_end or self._ledger.entries >= self._occasions.lifetime_end:
+            return True
+        if self._tree.fit is not None or self._lacks_result:
+            return False
+        is_quiet = self._now >= self._occasions.current_model_at + OWN_WAIT_S
+        return (self.results.current is not None and not self._is_current_kept) or is_quiet
+
+    @property
+    def _is_current_kept(self) -> bool:
+        current = self.results.current
+        return current is not None and current.has_layer
+
+    @property
+    def deadline(self) -> float:
+        """The time at which `advance` or `take_job` next has work to do."""
+        times = [self.results.deadline(self._now)]
+        if (fit := self._tree.fit) is not None:
+            if fit.ends_at <= self._now:
+                return self._now
+            times += [fit.ends_at, fit.began_at + OWN_WAIT_S, self._retry_at]
+        elif self._lacks_result:
+            times.append(self._occasions.current_model_at)
+        elif self._kept is not None:
+            times.append(self._occasions.current_model_at + OWN_WAIT_S)
+        return min((time for time in times if time > self._now), default=math.inf)
+
+    # What others need to know
+
+    @property
+    def obstacle(self) -> RefitObstacle:
+        """Why this member sends no sums."""
+        model = self._context.model
+        if not (self._is_on and self._context.server.bulk) or model.privacy is not None:
+            return RefitObstacle.OFF
+        if model.label_check is LabelCheck.OUTVOTED:
+            return RefitObstacle.DROPS_ROUNDS
+        return self._obstacle
+
+    @property
+    def _may_lead(self) -> bool:
+        if self._obstacle is not RefitObstacle.NONE or not self._context.active:
+            return False
+        has_ended = self.results.is_final or self._rounds.pace.has_missed_end
+        return self.obstacle is RefitObstacle.NONE and not has_ended
+
+    @property
+    def _lacks_result(self) -> bool:
+        """True if this member would lead a refit of its current model, given an occasion."""
+        if not self._may_lead or self._leads >= LEADS_MAX:
+            return False
+        if self._occasions.is_wanted and self._wanted_leads >= LEADS_MAX:
+            return False
+        current = self.results.current
+        if current is None:
+            return True
+        return current.body.report.outcome in _INCOMPLETE and not self._has_measured
+
+    @property
+    def is_settled(self) -> bool:
+        """False if the served model is about to change."""
+        is_due = self._lacks_result and self._occasions.current_model_at < math.inf
+        return not (is_due or self._tree.fit is not None or self.owes_layer)
+
+    @property
+    def owes_layer(self) -> bool:
+        """True until the trainer serves what it should."""
+        result = self._result_to_serve
+        return self._is_using or self._served != (b"" if result is None else result.id)
+
+    @property
+    def _result_to_serve(self) -> Result | None:
+        return self.results.current if self._is_current_kept else self._kept
+
+    def end_digest(self) -> bytes:
+        """Return the digest of the ledger with its layer, or nothing while that may change."""
+        if self._rounds.pace.has_end and (self._lacks_result or self._tree.fit is not None):
+            return b""
+        digest = self._ledger.digest
+        if (current := self.results.current) is None or not current.has_layer:
+            return digest
+        return sha256(digest + current.id).digest()[: len(digest)]
+
+    def status(self) -> RefitStatus:
+        """Return what the user sees."""
+        result = self._result_to_serve or self.results.current
+        return RefitStatus(
+            report=self._report if result is None else result.body.report,
+            is_used=result is not None and result.has_layer,
+            obstacle=self.obstacle,
+        )
+
+    # The trainer's jobs
+
+    def take_job(self, now: float, *, is_applied: bool) -> RefitJob | None:
+        """Return the next job, if there is one. `is_applied` means that the sum is up to date."""
+        if self.owes_layer:
+            return self._use_job(is_applied=is_applied)
+        if self._tree.fit is None and is_applied:
+            self._lead_if_due(now)
+        fit = self._tree.fit
+        if fit is None or now < self._retry_at:
+            return None
+        job: RefitJob | None = None
+        if fit.awaits_own:
+            job = self._measure_job(fit, is_applied=is_applied)
+        elif fit.parent is None and fit.is_complete and fit.totals is not None:
+            job = SolveLayer(fit.totals.pack(), is_training=bool(fit.poll.counts))
+        if job is not None:
+            self._asked = (fit, fit.exchange)
+        return job
+
+    def _lead_if_due(self, now: float) -> None:
+        if not self._may_lead:
+            return
+        occasions = self._occasions
+        counts: tuple[LogCount, ...] = ()
+        if self._lacks_result and now >= occasions.current_model_at:
+            self._leads += 1
+            self._wanted_leads += 1
+        elif (self._corrects_drift or self._kept is not None) and occasions.is_interval_over:
+            counts = list_counts(self._ledger)
+        else:
+            return
+        latest = self.results.latest
+        self._number = min(UINT_MAX, 1 + max(self._number, latest.body.number if latest else 0))
+        origin = repr((self._context.identity.peer, self._context.start, self._number, now))
+        fit_id = sha256(origin.encode()).digest()[:ID_BYTES]
+        entries = self._ledger.entries
+        poll = FitPoll(self._number, fit_id, self._model, entries, counts, b"", WAIT_MS_MAX)
+        self._tree.prepare(poll, now)
+        self._retry_at = -math.inf
+        occasions.on_fit_begun(fit_id)
+
+    def _measure_job(self, fit: Fit, *, is_applied: bool) -> MeasureLayer | None:
+        poll = fit.poll
+        sends = self.obstacle not in (RefitObstacle.OFF, RefitObstacle.DROPS_ROUNDS)
+        job = MeasureLayer(layer=poll.layer, question=fit.question, sends=sends)
+        held = (poll.model, bool(poll.counts))
+        if held == self._held:
+            return job
+        if not is_applied or (cut := self._cut_for(poll)) is None:
+            return None
+        self._held = held
+        return replace(job, cut=cut)
+
+    def _cut_for(self, poll: FitPoll) -> ModelCut | None:
+        position = self._ledger.next_position
+        if poll.model == self._model:
+            return ModelCut(position=position, is_copied=bool(poll.counts))
+        if not poll.counts:
+            return None
+        entries_max = BEYOND_ROUNDS_MAX * self._occasions.round_entries
+        beyond = entries_beyond(self._ledger, poll, entries_max=entries_max)
+        if beyond is None:
+            return None
+        return ModelCut(position=position, beyond=beyond, is_copied=True)
+
+    def _use_job(self, *, is_applied: bool) -> UseLayer | None:
+        result = self._result_to_serve
+        cut = None
+        if result is not None and result is self.results.current:
+            if not is_applied:
+                return None
+            is_copied = not self._rounds.pace.has_end
+            cut = ModelCut(position=self._ledger.next_position, is_copied=is_copied)
+            self._kept = result if is_copied else None
+            self._occasions.on_model_kept()
+        self._served = b"" if result is None else result.id
+        self._held = None
+        self._is_using = True
+        layer = FittedLayer() if result is None else result.body.layer
+        return UseLayer(layer, cut, is_checked=self._rounds.may_keep_model)

@@ -1,0 +1,146 @@
+"""The messages of a refit. Questions, sums and results may exceed a frame, and travel in pieces."""
+
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import Annotated
+
+from p2pnode.protocols.api.refit import EXCHANGES_MAX, LAYER_BYTES_MAX, LAYER_ID_BYTES
+from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.wire.fields import Cap, exactly, malformed
+from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.messages import Message, message
+
+ID_BYTES = 8
+MODEL_BYTES = 16
+LOG_TAG_BYTES = 6
+LISTED_LOGS_MAX = 64
+WAIT_MS_MAX = 120_000  # For one exchange. The first includes a forward pass over 4,096 samples.
+PIECE_BYTES = 128 << 10
+PAYLOAD_BYTES_MAX = LAYER_BYTES_MAX + (1 << 17)  # With the names, or the sums of each class.
+
+Id = Annotated[bytes, exactly(ID_BYTES)]
+ModelId = Annotated[bytes, exactly(MODEL_BYTES)]
+
+
+@dataclass(frozen=True, slots=True)
+class LogCount:
+    """The number of entries of the log whose id has the hash `tag`."""
+
+    tag: Annotated[bytes, exactly(LOG_TAG_BYTES)]
+    count: int
+
+
+@message(39)
+class FitPoll(Message):
+    """Begins a refit, and asks for the sums at the trained layer.
+
+    Attributes:
+        number: Above that of all refits that its leader knows. With `id`, it ranks rivals.
+        model: Identifies the ledger and the running statistics.
+        entries: The number of entries in that ledger.
+        counts: The logs that have grown last, if training goes on. Otherwise it is empty.
+        layer: Identifies the layer's name and shape.
+        wait_ms: How long the sender waits for each answer.
+    """
+
+    number: int
+    id: Id
+    model: ModelId
+    entries: int
+    counts: Annotated[tuple[LogCount, ...], Cap(LISTED_LOGS_MAX)]
+    layer: Annotated[bytes, Cap(LAYER_ID_BYTES)]
+    wait_ms: Annotated[int, Cap(WAIT_MS_MAX)]
+
+
+@message(40)
+class FitLeft(Message):
+    """The sender takes no part in a refit. If it is the receiver's parent, the refit is over."""
+
+    id: Id
+
+
+class Payload(IntEnum):
+    """What a `FitPiece` belongs to."""
+
+    QUESTION = 0  # The change of the layer at which the next sums are wanted.
+    SUMS = 1  # Empty if no member of the subtree has any.
+    RESULT = 2
+
+
+@message(41)
+class FitPiece(Message):
+    """The bytes of a payload from `offset` on. Only the last piece is shorter than `PIECE_BYTES`.
+
+    Attributes:
+        id: That of the refit, or of the result that was asked for.
+        exchange: The number of earlier exchanges in the refit.
+    """
+
+    MAY_BE_LARGE = True
+
+    id: Id
+    kind: Payload
+    exchange: Annotated[int, Cap(EXCHANGES_MAX - 1)]
+    offset: Annotated[int, Cap(PAYLOAD_BYTES_MAX)]
+    data: Annotated[bytes, Cap(PIECE_BYTES)] = field(repr=False)
+
+
+@message(42)
+class ResultNotice(Message):
+    """States the sender's result for a model.
+
+    Attributes:
+        id: Identifies the result, or is empty if the sender has none.
+        is_final: True if the run has ended with it.
+    """
+
+    model: ModelId
+    has_layer: bool
+    number: int
+    id: Annotated[bytes, Cap(ID_BYTES)]
+    is_final: bool
+
+
+@message(43)
+class ResultWanted(Message):
+    """Asks for the result of a `ResultNotice`."""
+
+    id: Id
+
+
+RefitMessage = FitPoll | FitLeft | FitPiece | ResultNotice | ResultWanted
+
+
+def send_payload(
+    peer: PeerId, payload: bytes, turn: Turn, *, id: bytes, kind: Payload, exchange: int = 0
+) -> None:
+    """Send a payload in pieces."""
+    for offset in range(0, len(payload) + 1, PIECE_BYTES):
+        data = payload[offset : offset + PIECE_BYTES]
+        turn.send(peer, FitPiece(id, kind, exchange, offset, data))
+
+
+class Assembler:
+    """Joins the pieces of each peer's payload. Only awaited pieces may be passed to it."""
+
+    def __init__(self) -> None:
+        self._buffers: dict[PeerId, bytearray] = {}
+
+    def add(self, peer: PeerId, piece: FitPiece) -> bytes | None:
+        """Return the payload if this was its last piece.
+
+        Raises:
+            RemoteError: The piece doesn't continue the earlier ones.
+        """
+        buffer = self._buffers.pop(peer, bytearray())
+        if piece.offset != len(buffer):
+            raise malformed("piece of a refit that is out of order")
+        buffer += piece.data
+        if len(piece.data) < PIECE_BYTES:
+            return bytes(buffer)
+        self._buffers[peer] = buffer
+        return None
+
+    def forget(self, peer: PeerId) -> None:
+        """Drop a peer's incomplete payload."""
+        self._buffers.pop(peer, None)

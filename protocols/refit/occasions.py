@@ -1,0 +1,138 @@
+"""Decide when a member leads a refit.
+
+| Occasion | The model is | It is served |
+|---|---|---|
+| the end of an epoch, or of the run | the current one | until the next update |
+| a rest in an open-ended run | the current one | until the next refit |
+| every few rounds of such a run, if the members' data differ | that of one moment | likewise |
+
+Each member waits a random time first, so that even a large swarm has few rival leaders.
+"""
+
+import math
+from hashlib import sha256
+from typing import Protocol
+
+from p2pnode.protocols.api.jobs import PooledStatistics
+from p2pnode.protocols.api.model_state import Pace
+from p2pnode.protocols.learning_mode import ModeContext
+from p2pnode.protocols.ledger.ledger import Ledger
+
+END_S = 0.1  # The members' last updates may still be on their way.
+REST_S = 1.0
+# The rounds between two refits, which are a fraction of the run so far, within these limits.
+AGE_FRACTION = 1 / 4
+ROUNDS_MIN = 8
+ROUNDS_MAX = 64
+MISSES_MAX = 3  # Each refit in a row that keeps no layer doubles that interval.
+LIFETIME_INTERVALS = 2  # After these, a fitted model is given up even without a new one.
+
+
+class Rounds(Protocol):
+    """What a refit reads of `rounds.Rounds`."""
+
+    pace: Pace
+    statistics: PooledStatistics
+    is_paused: bool
+    has_finished: bool
+
+    @property
+    def authors(self) -> int: ...
+
+    @property
+    def members(self) -> int: ...
+
+    @property
+    def is_swarm_training(self) -> bool: ...
+
+    @property
+    def may_keep_model(self) -> bool: ...
+
+
+class Occasions:
+    """Applies the rules in the module docstring for one member.
+
+    Attributes:
+        is_wanted: True while this member's script waits for a refit.
+        lifetime_end: The number of ledger entries from which the latest fitted model is too old.
+    """
+
+    def __init__(
+        self, ledger: Ledger, rounds: Rounds, context: ModeContext, *, update_entries: int
+    ) -> None:
+        self.is_wanted = False
+        self.lifetime_end = 0
+        self._ledger = ledger
+        self._rounds = rounds
+        self._context = context
+        self._update_entries = update_entries
+        self._changed_at = context.now
+        self._fitted_entries = ledger.entries
+        self._misses = 0
+        self._draw = 0.0
+        self.on_fit_begun(b"")
+
+    @property
+    def round_entries(self) -> int:
+        """About the number of entries in one round of the swarm."""
+        return self._update_entries * self._rounds.authors
+
+    def on_model_changed(self, now: float) -> None:
+        """Record that there is another shared model."""
+        self._changed_at = now
+
+    def on_fit_begun(self, fit: bytes) -> None:
+        """Begin the interval again, with another random wait."""
+        digest = sha256(self._context.identity.peer + fit).digest()
+        self._draw = int.from_bytes(digest[:4]) / (1 << 32)
+        self._fitted_entries = self._ledger.entries
+
+    def on_result(self, *, has_layer: bool) -> None:
+        """Record the end of a refit."""
+        self._misses = 0 if has_layer else min(MISSES_MAX, self._misses + 1)
+
+    def on_model_kept(self) -> None:
+        """Record that a fitted model is served from now on."""
+        rounds = LIFETIME_INTERVALS * (self._interval_rounds + math.log1p(self._members))
+        self.lifetime_end = self._ledger.entries + int(rounds * self.round_entries)
+
+    @property
+    def is_at_rest(self) -> bool:
+        """True if nobody seems to train in an open-ended run."""
+        rounds = self._rounds
+        return rounds.is_paused and not (rounds.pace.has_end or rounds.is_swarm_training)
+
+    @property
+    def current_model_at(self) -> float:
+        """The time from which this member would lead a refit of its current model."""
+        rounds = self._rounds
+        if self.is_wanted:
+            return -math.inf
+        if rounds.pace.have_all_stopped and rounds.has_finished:
+            return self._changed_at + END_S * (1 + self._wait)
+        return self._changed_at + REST_S * (1 + self._wait) if self.is_at_rest else math.inf
+
+    @property
+    def is_interval_over(self) -> bool:
+        """True if this member would lead a refit while training goes on."""
+        rounds = self._rounds
+        if rounds.pace.has_end or rounds.is_paused:
+            return False
+        if rounds.statistics.values and not rounds.statistics.is_frozen:
+            return False  # They would change under the fitted model.
+        due = self._interval_rounds * (1 << self._misses) + self._wait
+        return self._ledger.entries - self._fitted_entries >= due * self.round_entries
+
+    @property
+    def _interval_rounds(self) -> float:
+        age = self._ledger.entries / self.round_entries
+        return min(ROUNDS_MAX, max(ROUNDS_MIN, AGE_FRACTION * age))
+
+    @property
+    def _wait(self) -> float:
+        """Whatever the size of the swarm, about two members draw less than 1."""
+        return math.log1p(self._draw * self._members)
+
+    @property
+    def _members(self) -> int:
+        return max(self._rounds.members, 1 + len(self._context.active))
