@@ -172,9 +172,7 @@ ABLATIONS = {
     "share-limit": Ablation(_one_slow, f"{OUTER}.CORRECTED_SHARE_MAX", math.inf),
     "gradient-scale": Ablation(_disjoint, f"{OUTER}.SCALE_RATIO_MAX", 1.0),
     "steadiness": Ablation(_lenet, f"{OUTER}.DAMPING_MIN", 1.0, minutes=20),
-    "first-stride": Ablation(
-        _lenet, f"{OUTER}.OuterStep._has_corrected", _always(True), minutes=20
-    ),
+    "first-stride": Ablation(_lenet, f"{OUTER}.OuterStep.has_corrected", _always(True), minutes=20),
     "cooldown": Ablation(_scripts(TWO_CLASSES), f"{OUTER}.COOLDOWN_FRACTION", 1e-9),
     "stall": Ablation(_scripts(STALLED_DEVICE), f"{DRIFT}.STALL_FACTOR", math.inf),
     "shedding": Ablation(_restarts, f"{DRIFT}.SHEDDING", 0.0),

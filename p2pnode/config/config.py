@@ -341,9 +341,9 @@ class Config(LearningSettings):
     )
     refit: bool = setting(
         True,
-        "Send sums with which the members fit a classifier's last layer on all their data. A node "
-        "without `sparse.check_labels` sends none either. It still uses the layer that the others "
-        "have fitted.",
+        "Send statistics with which the members fit a classifier's last layer on all their data. "
+        "A node without `sparse.check_labels` sends none either. If over a tenth of the members "
+        "that train send none, there is no refit.",
         modes=("sparse",),
     )
     share_status: bool = setting(

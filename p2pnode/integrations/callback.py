@@ -15,6 +15,7 @@ from torch import nn
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.integrations.schedule import Schedule, find_conflict
 from p2pnode.learning.sharing import Share
+from p2pnode.loop.arguments import count_samples
 from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.swarm import Swarm, join
 from p2pnode.notices import notify
@@ -237,15 +238,3 @@ class LoopCallback:
             swarm.close()
         self.outcome = swarm.outcome
         self.swarm = None
-
-
-def count_samples(loader: Any) -> int:
-    """Return the total length of the data sets behind `loader`, or 0 if it is unknown."""
-    if isinstance(loader, Mapping):
-        loader = list(loader.values())
-    if isinstance(loader, list | tuple):
-        return sum(map(count_samples, loader))
-    try:
-        return len(loader.dataset)
-    except AttributeError, TypeError:  # A stream of data has no length.
-        return 0

@@ -12,8 +12,9 @@ from functools import partial
 from typing import Any
 
 from p2pnode.errors import with_hints
-from p2pnode.integrations.callback import LoopCallback, TrainerClipping, count_samples
+from p2pnode.integrations.callback import LoopCallback, TrainerClipping
 from p2pnode.integrations.schedule import Schedule
+from p2pnode.loop.arguments import count_samples
 from p2pnode.loop.gradients import refuse
 from p2pnode.notices import notify
 

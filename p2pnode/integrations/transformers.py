@@ -18,9 +18,10 @@ from torch.utils.hooks import RemovableHandle
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_callback import CallbackHandler
 
-from p2pnode.integrations.callback import LoopCallback, TrainerClipping, count_samples
+from p2pnode.integrations.callback import LoopCallback, TrainerClipping
 from p2pnode.integrations.schedule import Schedule
 from p2pnode.learning.hooks.unsaved import unsaved
+from p2pnode.loop.arguments import count_samples
 
 BY_STEPS_HINT = "use the same max_steps and eval_steps at all sites, and evaluate and save by steps"
 SCHEDULE_HINTS = (

@@ -90,6 +90,18 @@ def check_shapes_are_known(model: nn.Module) -> None:
             )
 
 
+def count_samples(loader: Any) -> int:
+    """Return the total length of the data sets behind `loader`, or 0 if it is unknown."""
+    if isinstance(loader, Mapping):
+        loader = list(loader.values())
+    if isinstance(loader, list | tuple):
+        return sum(map(count_samples, loader))
+    try:
+        return len(loader.dataset)
+    except AttributeError, TypeError, NotImplementedError:  # A stream of data has no length.
+        return 0
+
+
 def parse_samples(samples: int | None) -> int:
     try:
         return max(0, int(samples or 0))

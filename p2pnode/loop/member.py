@@ -14,7 +14,7 @@ from torch import Tensor
 from p2pnode.errors import ConfigError, ErrorCode, NotRunning, called_in_fork, with_hints
 from p2pnode.ipc.calls import NodeStarted, SaveProgress
 from p2pnode.learning.gradients import GradientCode
-from p2pnode.loop.arguments import Arguments
+from p2pnode.loop.arguments import Arguments, count_samples
 from p2pnode.loop.gradients import GradientHook
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.link.node_process import NodeProcess
@@ -202,6 +202,7 @@ class Member:
         if self.arguments.trains:
             if self._may_send_sums:
                 loop.refit_source.enable()
+                loop.refit_source.records = self.arguments.samples
             self.setup = SetupWatch(loop, self.waiting, plan=plan, is_private=self.is_private)
             if not self.started.last_plan:
                 self.setup.skip_if_late()
@@ -259,7 +260,8 @@ class Member:
             raise NotRunning("the swarm is closed", "make this call before close()", "join() again")
 
     def on_loader(self, loader: object) -> None:
-        """Pass the training data on to the check of the setup, which compares their class names."""
+        """Pass the training data on to the refit, and to the check of their class names."""
+        self.loop.refit_source.records = count_samples(loader) or self.arguments.samples
         if self.setup is not None:
             self.setup.on_loader(loader)
 

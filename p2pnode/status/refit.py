@@ -10,7 +10,9 @@ from p2pnode.protocols.api.refit import (
 )
 
 _OBSTACLES = {
-    RefitObstacle.OFF: "a setting, a privacy budget, a data cap or sharding turns that off",
+    RefitObstacle.OFF: (
+        "sparse.refit or sparse.check_labels is off, or it has a privacy budget, FSDP or a data cap"
+    ),
     RefitObstacle.DROPS_ROUNDS: "its rounds are dropped",
     RefitObstacle.NO_LAYER: "it has no such layer",
     RefitObstacle.NO_INPUTS: "its model can't be run again (see Swarm.refit_with)",
@@ -19,19 +21,26 @@ _OBSTACLES = {
 }
 # These are worth a line even before any refit. With the others, nobody expects one.
 _NOTABLE = (RefitObstacle.NO_INPUTS, RefitObstacle.OTHER_LOSS, RefitObstacle.FEW_SAMPLES)
+REMEDIES = {
+    RefitOutcome.LACKS_MEMBERS: "unless a member was absent, its `p2pnode status` says why",
+    RefitOutcome.LACKS_CLASSES: "if no site has such records, remove the model's unused outputs",
+}
 
 
 def describe_refit(refit: RefitStatus) -> str:
-    """Return what has become of the layer and why, or nothing if there is nothing to say."""
+    """Return what has become of the layer and why, or nothing if there is nothing to report."""
     parts = []
     if refit.report is not None:
-        parts.append(_describe_report(refit.report, is_used=refit.is_used))
+        parts.append(describe_report(refit.report, is_used=refit.is_used))
     if refit.obstacle in (_OBSTACLES if parts else _NOTABLE):
-        parts.append(f"this node sends no sums for a refit, because {_OBSTACLES[refit.obstacle]}")
+        parts.append(
+            f"this node sends no statistics for a refit, because {_OBSTACLES[refit.obstacle]}"
+        )
     return "; ".join(parts)
 
 
-def _describe_report(report: RefitReport, *, is_used: bool) -> str:
+def describe_report(report: RefitReport, *, is_used: bool = False) -> str:
+    """Return how a refit has ended."""
     classes = ", ".join(map(str, report.classes))
     classes = f"class {classes}" if len(report.classes) == 1 else f"classes {classes}"
     classes += ", ..." * (len(report.classes) == NAMED_CLASSES_MAX)
@@ -44,9 +53,12 @@ def _describe_report(report: RefitReport, *, is_used: bool) -> str:
             return f"refit by {report.members} members; held-out loss {before:g} to {after:g}"
         case RefitOutcome.NO_GAIN:
             return "as trained, because a refit was not clearly better"
-        case RefitOutcome.ONE_MEMBER:
-            return "as trained, because only one member has sent sums for a refit"
+        case RefitOutcome.LACKS_MEMBERS:
+            return (
+                "as trained, because a refit needs statistics from all members that have trained "
+                f"the model, and got only {report.members}"
+            )
         case RefitOutcome.LACKS_CLASSES:
-            return f"as trained, because no member has sent sums of ten records of {classes}"
+            return f"as trained, because no member has sent statistics of ten records of {classes}"
         case RefitOutcome.HARMS_CLASSES:
             return f"as trained, because a refit would lower the recall of {classes}"

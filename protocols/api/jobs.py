@@ -250,7 +250,7 @@ class StepsTaken:
         poll: The `Aggregated.poll` that `codes` answers, or 0. If so, they are a whole update, and
             are neither in the sum nor in the log.
         has_new_variate: True if that update is the first of a control variate.
-        refit_obstacle: Why the trainer would send no sums for a refit, or None if it can't tell.
+        refit_obstacle: Why the trainer would send no sums for a refit, or None if unknown.
     """
 
     first: int
@@ -509,7 +509,7 @@ class LayerMeasured:
 
     Attributes:
         sums: Packed `Sums`, or nothing.
-        layer: Identifies the layer's name and shape.
+        layer: A hash of the layer's tensor names.
         obstacle: As in `StepsTaken`.
         is_pending: True if the script has yet to run its model. The job must then be repeated.
     """
@@ -548,13 +548,9 @@ class LayerSolved:
 
 @dataclass(frozen=True, slots=True)
 class SolveLayer(Request[LayerSolved]):
-    """Take a step as a refit's leader, given all members' packed `Sums` for the last question.
-
-    If the swarm `is_training`, the fitted model will lag behind, and so needs a larger gain.
-    """
+    """Take a step as a refit's leader, given all members' packed `Sums` for the last question."""
 
     totals: bytes = field(repr=False)
-    is_training: bool = False
 
 
 @dataclass(frozen=True, slots=True)

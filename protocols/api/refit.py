@@ -8,6 +8,8 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.fields import Cap
 
 LAYER_VALUES_MAX = 1 << 20  # Such as 1,000 classes with 1,024 features, or 100 with 10,000.
+LAYER_FEATURES_MAX = 1 << 14
+LAYER_CLASSES_MAX = 1 << 12
 LAYER_BYTES_MAX = 4 * LAYER_VALUES_MAX
 LAYER_ID_BYTES = 8
 TENSOR_NAME_BYTES_MAX = 512
@@ -21,7 +23,7 @@ class RefitOutcome(IntEnum):
 
     KEPT = 0
     NO_GAIN = 1
-    ONE_MEMBER = 2  # No other has sent sums.
+    LACKS_MEMBERS = 2  # Too few of those that have trained the model have sent sums.
     LACKS_CLASSES = 3
     HARMS_CLASSES = 4
 
@@ -93,7 +95,7 @@ class RefitStatus:
 
     Attributes:
         report: On the latest refit, or None if there was none.
-        is_used: True while this member serves a model with a fitted layer.
+        is_used: True if the trainer was asked to serve a fitted layer.
         obstacle: Why this member sends no sums.
     """
 

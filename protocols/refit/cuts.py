@@ -23,7 +23,7 @@ def list_counts(ledger: Ledger) -> tuple[LogCount, ...]:
 def entries_beyond(
     ledger: Ledger, poll: FitPoll, *, entries_max: int
 ) -> tuple[EntryRange, ...] | None:
-    """Return what the poll's model lacks of a ledger, or None if that doesn't give the model."""
+    """Return the entries that are not in the poll's model, or None if that is out of reach."""
     surplus = ledger.entries - poll.entries
     if not 0 <= surplus <= entries_max:
         return None
@@ -31,10 +31,10 @@ def entries_beyond(
     is_whole = len(listed) < LISTED_LOGS_MAX  # An unlisted log is then new.
     own = ledger.counts()
     counts = {log: listed.get(_tag(log), 0 if is_whole else count) for log, count in own.items()}
-    if any(counts[log] > own[log] for log in own) or sum(own.values()) != (
-        sum(counts.values()) + surplus
-    ):
-        return None
+    if any(counts[log] > own[log] for log in own):
+        return None  # The leader has entries that have not arrived here.
+    if sum(own.values()) - sum(counts.values()) != surplus:
+        return None  # An unlisted or unknown log differs.
     ranges = ledger.ranges_after(counts)
     is_in_memory = sum(each.end - each.first for each in ranges) == surplus
     is_aligned = all(each.first >= counts[each.log] for each in ranges)

@@ -27,7 +27,6 @@ from p2pnode.protocols.api.jobs import (
 )
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.refit import (
-    FittedLayer,
     ModelCut,
     RefitObstacle,
     RefitOutcome,
@@ -53,6 +52,7 @@ from p2pnode.protocols.refit.messages import (
 )
 from p2pnode.protocols.refit.occasions import Occasions, Rounds
 from p2pnode.protocols.refit.results import Result, ResultBody, Results
+from p2pnode.protocols.refit.serving import Serving
 from p2pnode.protocols.refit.sums import Sums
 from p2pnode.protocols.refit.tree import Fit, Tree
 from p2pnode.protocols.wire.fields import UINT_MAX, malformed
@@ -64,7 +64,7 @@ RETRY_S_MIN = 0.01  # Between two questions to a script that has not measured ye
 RETRY_FRACTION = 1 / 4  # Of the wait so far.
 LEADS_MAX = 2  # For one model, and for one wait of a script.
 BEYOND_ROUNDS_MAX = 8  # That a member takes out of its sum to get the poll's model.
-_INCOMPLETE = (RefitOutcome.ONE_MEMBER, RefitOutcome.LACKS_CLASSES)
+_INCOMPLETE = (RefitOutcome.LACKS_MEMBERS, RefitOutcome.LACKS_CLASSES)
 
 
 class Refit:
@@ -74,6 +74,7 @@ class Refit:
         self, ledger: Ledger, rounds: Rounds, settings: SparseSettings, context: ModeContext
     ) -> None:
         self.results = Results(context)
+        self.serving = Serving(self.results)
         self._ledger = ledger
         self._rounds = rounds
         self._context = context
@@ -92,14 +93,12 @@ class Refit:
         self._model = b""
         self._leads = 0
         self._has_measured = False
+        self._is_wanted = False  # True while the script waits.
         self._wanted_leads = 0
-        # What the trainer does, holds and serves.
+        # What the trainer does and holds.
         self._asked: tuple[Fit, int] | None = None  # The exchange of the running job.
         self._retry_at = -math.inf
         self._held: tuple[bytes, bool] | None = None  # A model, and whether it is a copy.
-        self._kept: Result | None = None  # Of an earlier model, in an open-ended run.
-        self._served: bytes | None = b""  # The id of a result. None forces a job.
-        self._is_using = False  # True while that job runs.
         self._follow_model(context.now)
 
     # Events
@@ -112,18 +111,16 @@ class Refit:
 
     def on_wanted(self) -> None:
         """Record that the script waits for a refit. `RefitSettled` follows."""
-        self._occasions.is_wanted = True
+        self._is_wanted = True
         self._wanted_leads = 0
 
     def on_history_replaced(self) -> None:
         """Give up what belongs to the former sum. The running job has no result."""
         self._asked = None
         self._held = None
-        self._kept = None
-        self._served = None if self._served else self._served
-        self._is_using = False
+        self.serving.on_history_replaced()
         if (fit := self._tree.fit) is not None:
-            fit.is_answered |= fit.parent is None
+            fit.is_answered |= fit.is_leader
             fit.ends_at = self._now
 
     def on_measured(self, result: LayerMeasured, turn: Turn) -> None:
@@ -140,7 +137,7 @@ class Refit:
         self._has_measured |= fit.poll.model == self._model
         if result.sums:
             fit.add(Sums.unpack(result.sums))
-        if fit.parent is None and not result.sums:
+        if fit.is_leader and not result.sums:
             self._leads = LEADS_MAX
             self._held = None
             self._tree.give_up(turn)
@@ -153,16 +150,12 @@ class Refit:
             return
         if result.question:
             self._tree.ask(fit, result.question, turn)
-        elif result.report is None:  # The training process was restarted.
+        elif result.report is None:  # The trainer has lost its state, or the totals are invalid.
             self._tree.give_up(turn)
         else:
             me = self._context.identity.peer
             body = ResultBody(me, fit.poll.number, fit.poll.model, result.report, result.layer)
             self._finish(fit, Result.sign(body, self._context), turn)
-
-    def on_used(self) -> None:
-        """Record that `UseLayer` is done."""
-        self._is_using = False
 
     def _take_asked(self) -> Fit | None:
         """Return the refit of the job that has ended, unless that has moved on."""
@@ -175,14 +168,12 @@ class Refit:
         self._tree.finish(fit, result.data, turn)
         self._report = result.body.report
         self._occasions.on_result(has_layer=result.has_layer)
-        if not fit.poll.counts:
+        if not fit.poll.is_training:
             self.results.offer(result, turn.now)
             return
-        self._kept = None
-        self._served = None  # The trainer may drop its copy.
-        if result.has_layer and self._held == (result.body.model, True):
-            self._kept = result
-            self._occasions.on_model_kept()
+        is_usable = result.has_layer and self._held == (result.body.model, True)
+        expires_at = self._occasions.copy_expires_at
+        self.serving.replace_copy(result if is_usable else None, expires_at=expires_at)
 
     # Peers
 
@@ -223,8 +214,7 @@ class Refit:
     def exclude(self, peer: PeerId) -> None:
         """Stop serving a banned member's layer."""
         self.results.exclude(peer)
-        if self._kept is not None and self._kept.body.author == peer:
-            self._kept = None
+        self.serving.exclude(peer)
 
     # Progress
 
@@ -235,10 +225,10 @@ class Refit:
         self.results.advance(turn)
         if (fit := self._tree.fit) is not None:
             self._supervise(fit, turn)
-        if self._kept is not None and self._is_kept_model_outdated:
-            self._kept = None
-        if self._occasions.is_wanted and self.is_settled:
-            self._occasions.is_wanted = False
+        if self.serving.copied is not None and self._is_copy_outdated:
+            self.serving.copied = None
+        if self._is_wanted and self.is_settled:
+            self._is_wanted = False
             turn.add(RefitSettled())
 
     def _follow_model(self, now: float) -> None:
@@ -253,42 +243,42 @@ class Refit:
         self.results.follow_model(self._model)
 
     def _supervise(self, fit: Fit, turn: Turn) -> None:
-        is_leader = fit.parent is None
-        is_outdated = is_leader and not fit.poll.counts and fit.poll.model != self._model
+        is_outdated = fit.is_leader and not fit.poll.is_training and fit.poll.model != self._model
         is_late = turn.now >= fit.began_at + OWN_WAIT_S and not fit.exchange
         lacks_own = is_late and fit.awaits_own and self._asked is None
-        if is_outdated or self.results.is_final or (lacks_own and is_leader):
+        if is_outdated or self.results.is_final or (lacks_own and fit.is_leader):
             self._tree.give_up(turn)
         elif lacks_own:
             fit.awaits_own = False
         self._tree.advance(turn)
 
     @property
-    def _is_kept_model_outdated(self) -> bool:
-        if self._rounds.pace.has_end or self._ledger.entries >= self._occasions.lifetime_end:
+    def _is_copy_outdated(self) -> bool:
+        if self._rounds.pace.has_end or self._ledger.entries >= self.serving.copy_expires_at:
             return True
-        if self._tree.fit is not None or self._lacks_result:
+        if self._tree.fit is not None or self._lacks_result or not self._context.active:
             return False
-        is_quiet = self._now >= self._occasions.current_model_at + OWN_WAIT_S
-        return (self.results.current is not None and not self._is_current_kept) or is_quiet
+        # At rest with peers, the latest model is served even if no layer was fitted for it.
+        if (current := self.results.current) is not None:
+            return not current.has_layer
+        return self._now >= self._due_at + OWN_WAIT_S
 
     @property
-    def _is_current_kept(self) -> bool:
-        current = self.results.current
-        return current is not None and current.has_layer
+    def _due_at(self) -> float:
+        return -math.inf if self._is_wanted else self._occasions.current_model_at
 
     @property
     def deadline(self) -> float:
         """The time at which `advance` or `take_job` next has work to do."""
-        times = [self.results.deadline(self._now)]
+        times = [self.results.notices_at]
         if (fit := self._tree.fit) is not None:
             if fit.ends_at <= self._now:
                 return self._now
             times += [fit.ends_at, fit.began_at + OWN_WAIT_S, self._retry_at]
         elif self._lacks_result:
-            times.append(self._occasions.current_model_at)
-        elif self._kept is not None:
-            times.append(self._occasions.current_model_at + OWN_WAIT_S)
+            times.append(self._due_at)
+        elif self.serving.copied is not None:
+            times.append(self._due_at + OWN_WAIT_S)
         return min((time for time in times if time > self._now), default=math.inf)
 
     # What others need to know
@@ -305,7 +295,7 @@ class Refit:
 
     @property
     def _may_lead(self) -> bool:
-        if self._obstacle is not RefitObstacle.NONE or not self._context.active:
+        if not self._context.active:
             return False
         has_ended = self.results.is_final or self._rounds.pace.has_missed_end
         return self.obstacle is RefitObstacle.NONE and not has_ended
@@ -315,7 +305,7 @@ class Refit:
         """True if this member would lead a refit of its current model, given an occasion."""
         if not self._may_lead or self._leads >= LEADS_MAX:
             return False
-        if self._occasions.is_wanted and self._wanted_leads >= LEADS_MAX:
+        if self._is_wanted and self._wanted_leads >= LEADS_MAX:
             return False
         current = self.results.current
         if current is None:
@@ -325,18 +315,8 @@ class Refit:
     @property
     def is_settled(self) -> bool:
         """False if the served model is about to change."""
-        is_due = self._lacks_result and self._occasions.current_model_at < math.inf
-        return not (is_due or self._tree.fit is not None or self.owes_layer)
-
-    @property
-    def owes_layer(self) -> bool:
-        """True until the trainer serves what it should."""
-        result = self._result_to_serve
-        return self._is_using or self._served != (b"" if result is None else result.id)
-
-    @property
-    def _result_to_serve(self) -> Result | None:
-        return self.results.current if self._is_current_kept else self._kept
+        is_due = self._lacks_result and self._due_at < math.inf
+        return not (is_due or self._tree.fit is not None or self.serving.is_outdated)
 
     def end_digest(self) -> bytes:
         """Return the digest of the ledger with its layer, or nothing while that may change."""
@@ -349,10 +329,10 @@ class Refit:
 
     def status(self) -> RefitStatus:
         """Return what the user sees."""
-        result = self._result_to_serve or self.results.current
+        result = self.serving.result or self.results.current
         return RefitStatus(
             report=self._report if result is None else result.body.report,
-            is_used=result is not None and result.has_layer,
+            is_used=self.serving.result is not None,
             obstacle=self.obstacle,
         )
 
@@ -360,7 +340,7 @@ class Refit:
 
     def take_job(self, now: float, *, is_applied: bool) -> RefitJob | None:
         """Return the next job, if there is one. `is_applied` means that the sum is up to date."""
-        if self.owes_layer:
+        if self.serving.is_outdated:
             return self._use_job(is_applied=is_applied)
         if self._tree.fit is None and is_applied:
             self._lead_if_due(now)
@@ -370,8 +350,8 @@ class Refit:
         job: RefitJob | None = None
         if fit.awaits_own:
             job = self._measure_job(fit, is_applied=is_applied)
-        elif fit.parent is None and fit.is_complete and fit.totals is not None:
-            job = SolveLayer(fit.totals.pack(), is_training=bool(fit.poll.counts))
+        elif fit.is_leader and fit.is_complete and fit.totals is not None:
+            job = SolveLayer(fit.totals.pack())
         if job is not None:
             self._asked = (fit, fit.exchange)
         return job
@@ -381,10 +361,10 @@ class Refit:
             return
         occasions = self._occasions
         counts: tuple[LogCount, ...] = ()
-        if self._lacks_result and now >= occasions.current_model_at:
+        if self._lacks_result and now >= self._due_at:
             self._leads += 1
             self._wanted_leads += 1
-        elif (self._corrects_drift or self._kept is not None) and occasions.is_interval_over:
+        elif (self._corrects_drift or self.serving.copied) and occasions.is_interval_over:
             counts = list_counts(self._ledger)
         else:
             return
@@ -392,8 +372,15 @@ class Refit:
         self._number = min(UINT_MAX, 1 + max(self._number, latest.body.number if latest else 0))
         origin = repr((self._context.identity.peer, self._context.start, self._number, now))
         fit_id = sha256(origin.encode()).digest()[:ID_BYTES]
-        entries = self._ledger.entries
-        poll = FitPoll(self._number, fit_id, self._model, entries, counts, b"", WAIT_MS_MAX)
+        poll = FitPoll(
+            number=self._number,
+            id=fit_id,
+            model=self._model,
+            entries=self._ledger.entries,
+            counts=counts,
+            layer=b"",
+            wait_ms=WAIT_MS_MAX,
+        )
         self._tree.prepare(poll, now)
         self._retry_at = -math.inf
         occasions.on_fit_begun(fit_id)
@@ -402,8 +389,8 @@ class Refit:
         poll = fit.poll
         sends = self.obstacle not in (RefitObstacle.OFF, RefitObstacle.DROPS_ROUNDS)
         job = MeasureLayer(layer=poll.layer, question=fit.question, sends=sends)
-        held = (poll.model, bool(poll.counts))
-        if held == self._held:
+        held = (poll.model, poll.is_training)
+        if held == self._held or not (sends or poll.is_training):
             return job
         if not is_applied or (cut := self._cut_for(poll)) is None:
             return None
@@ -413,8 +400,8 @@ class Refit:
     def _cut_for(self, poll: FitPoll) -> ModelCut | None:
         position = self._ledger.next_position
         if poll.model == self._model:
-            return ModelCut(position=position, is_copied=bool(poll.counts))
-        if not poll.counts:
+            return ModelCut(position=position, is_copied=poll.is_training)
+        if not poll.is_training:
             return None
         entries_max = BEYOND_ROUNDS_MAX * self._occasions.round_entries
         beyond = entries_beyond(self._ledger, poll, entries_max=entries_max)
@@ -423,17 +410,12 @@ class Refit:
         return ModelCut(position=position, beyond=beyond, is_copied=True)
 
     def _use_job(self, *, is_applied: bool) -> UseLayer | None:
-        result = self._result_to_serve
-        cut = None
-        if result is not None and result is self.results.current:
-            if not is_applied:
-                return None
-            is_copied = not self._rounds.pace.has_end
-            cut = ModelCut(position=self._ledger.next_position, is_copied=is_copied)
-            self._kept = result if is_copied else None
-            self._occasions.on_model_kept()
-        self._served = b"" if result is None else result.id
+        if self.serving.needs_current_model and not is_applied:
+            return None
         self._held = None
-        self._is_using = True
-        layer = FittedLayer() if result is None else result.body.layer
-        return UseLayer(layer, cut, is_checked=self._rounds.may_keep_model)
+        rounds = self._rounds
+        return self.serving.take_job(
+            ModelCut(position=self._ledger.next_position, is_copied=not rounds.pace.has_end),
+            expires_at=self._occasions.copy_expires_at,
+            is_checked=rounds.may_keep_model,
+        )

@@ -39,7 +39,7 @@ class FitPoll(Message):
         model: Identifies the ledger and the running statistics.
         entries: The number of entries in that ledger.
         counts: The logs that have grown last, if training goes on. Otherwise it is empty.
-        layer: Identifies the layer's name and shape.
+        layer: A hash of the layer's tensor names.
         wait_ms: How long the sender waits for each answer.
     """
 
@@ -50,6 +50,16 @@ class FitPoll(Message):
     counts: Annotated[tuple[LogCount, ...], Cap(LISTED_LOGS_MAX)]
     layer: Annotated[bytes, Cap(LAYER_ID_BYTES)]
     wait_ms: Annotated[int, Cap(WAIT_MS_MAX)]
+
+    @property
+    def is_training(self) -> bool:
+        """True if the members go on training during the refit."""
+        return bool(self.counts)
+
+    @property
+    def wait_s(self) -> float:
+        """`wait_ms` in seconds."""
+        return self.wait_ms / 1000
 
 
 @message(40)

@@ -50,18 +50,11 @@ class Rounds(Protocol):
 
 
 class Occasions:
-    """Applies the rules in the module docstring for one member.
-
-    Attributes:
-        is_wanted: True while this member's script waits for a refit.
-        lifetime_end: The number of ledger entries from which the latest fitted model is too old.
-    """
+    """Applies the rules in the module docstring for one member."""
 
     def __init__(
         self, ledger: Ledger, rounds: Rounds, context: ModeContext, *, update_entries: int
     ) -> None:
-        self.is_wanted = False
-        self.lifetime_end = 0
         self._ledger = ledger
         self._rounds = rounds
         self._context = context
@@ -91,13 +84,14 @@ class Occasions:
         """Record the end of a refit."""
         self._misses = 0 if has_layer else min(MISSES_MAX, self._misses + 1)
 
-    def on_model_kept(self) -> None:
-        """Record that a fitted model is served from now on."""
+    @property
+    def copy_expires_at(self) -> int:
+        """The number of ledger entries from which a model that is fitted now is too old."""
         rounds = LIFETIME_INTERVALS * (self._interval_rounds + math.log1p(self._members))
-        self.lifetime_end = self._ledger.entries + int(rounds * self.round_entries)
+        return self._ledger.entries + int(rounds * self.round_entries)
 
     @property
-    def is_at_rest(self) -> bool:
+    def _is_at_rest(self) -> bool:
         """True if nobody seems to train in an open-ended run."""
         rounds = self._rounds
         return rounds.is_paused and not (rounds.pace.has_end or rounds.is_swarm_training)
@@ -106,11 +100,9 @@ class Occasions:
     def current_model_at(self) -> float:
         """The time from which this member would lead a refit of its current model."""
         rounds = self._rounds
-        if self.is_wanted:
-            return -math.inf
         if rounds.pace.have_all_stopped and rounds.has_finished:
             return self._changed_at + END_S * (1 + self._wait)
-        return self._changed_at + REST_S * (1 + self._wait) if self.is_at_rest else math.inf
+        return self._changed_at + REST_S * (1 + self._wait) if self._is_at_rest else math.inf
 
     @property
     def is_interval_over(self) -> bool:

@@ -7,7 +7,6 @@ A member that has ended the run keeps its result, or its lack of one. The others
 whatever its rank.
 """
 
-import math
 from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
@@ -108,6 +107,7 @@ class Results:
     Attributes:
         latest: The last result that this member has taken, for whichever model.
         is_final: True if the run has ended with this member's result for its model.
+        notices_at: The time from which `advance` states a new result.
     """
 
     def __init__(self, context: ModeContext) -> None:
@@ -117,7 +117,7 @@ class Results:
         self._model = b""
         self._peers: dict[PeerId, _Peer] = {}
         self._pieces = Assembler()
-        self._notices_at = context.now
+        self.notices_at = context.now
         if saved := context.saved.refit:
             with suppress(RemoteError):  # The run has changed.
                 self._take(Result.verify(saved, context), context.now)
@@ -144,7 +144,7 @@ class Results:
     def _take(self, result: Result, now: float) -> None:
         if result.body.author not in self._context.members.banned:
             self.latest = result
-            self._notices_at = now + NOTICE_DELAY_S
+            self.notices_at = now + NOTICE_DELAY_S
 
     def exclude(self, peer: PeerId) -> None:
         """Drop a banned member's result."""
@@ -160,7 +160,10 @@ class Results:
 
     def on_notice(self, peer: PeerId, notice: ResultNotice) -> None:
         """Record what a peer has. `advance` acts on it."""
-        self._peer(peer).received = notice
+        state = self._peer(peer)
+        if notice != state.received:
+            state.refused = b""  # The result may have become final.
+        state.received = notice
 
     def on_wanted(self, peer: PeerId, wanted: ResultWanted, turn: Turn) -> None:
         """Send the result, or an empty payload if it is gone or was sent already."""
@@ -205,7 +208,7 @@ class Results:
         for peer, state in self._peers.items():
             if state.received is not None and not self.is_final:
                 self._follow(peer, state, state.received, turn)
-        if turn.now < self._notices_at and not self.is_final:
+        if turn.now < self.notices_at and not self.is_final:
             return
         notice = self._notice()
         for peer in self._context.active:
@@ -213,11 +216,8 @@ class Results:
             is_needed = notice.id or (notice.is_final and state.received is not None)
             if is_needed and notice != state.stated:
                 state.stated = notice
+                state.served = b""
                 turn.send(peer, notice)
-
-    def deadline(self, now: float) -> float:
-        """The time at which `advance` next has work to do."""
-        return self._notices_at if self._notices_at > now else math.inf
 
     def _follow(self, peer: PeerId, state: _Peer, notice: ResultNotice, turn: Turn) -> None:
         if notice.model != self._model or state.asked:

@@ -7,6 +7,9 @@ follow that tree. So a member's traffic does not grow with the swarm.
 Any member may lead. Of two refits that meet, the one with the higher rank goes on. A subtree whose
 link breaks is left out, and a member that loses its parent gives the refit up.
 
+Unlike `aggregation.convergecast`, this keeps one tree for all exchanges, so that they cover the
+same members, and it drops late answers.
+
 Source: Chang 1982, "Echo algorithms".
 """
 
@@ -30,6 +33,7 @@ from p2pnode.protocols.wire.identity import PeerId
 
 CHILD_WAIT_FACTOR = 0.9  # Leaves time to send the sums.
 PARENT_WAIT_FACTOR = 3.0  # The leader waits longer than this member, and then solves.
+SLACK_S = 1.0
 PAST_FITS_MAX = 16
 
 
@@ -66,6 +70,11 @@ class Fit:
     pieces: Assembler = field(default_factory=Assembler)
 
     @property
+    def is_leader(self) -> bool:
+        """True at the member that has begun the refit."""
+        return self.parent is None
+
+    @property
     def is_complete(self) -> bool:
         """True if the totals are ready to be passed on."""
         return not (self.awaited or self.awaits_own or self.is_answered)
@@ -90,16 +99,14 @@ class Tree:
         self._active = active
         self._past: deque[bytes] = deque(maxlen=PAST_FITS_MAX)
 
-    # Called by the leader
-
     def prepare(self, poll: FitPoll, now: float) -> None:
         """Begin a refit of which no peer knows yet."""
-        self.fit = Fit(poll=poll, parent=None, began_at=now, ends_at=now + poll.wait_ms / 1000)
+        self.fit = Fit(poll=poll, parent=None, began_at=now, ends_at=now + poll.wait_s)
 
     def announce(self, fit: Fit, layer: bytes, turn: Turn) -> None:
         """Send the poll to all peers but the parent."""
         fit.poll = replace(fit.poll, layer=layer)
-        fit.ends_at = turn.now + fit.poll.wait_ms / 1000
+        fit.ends_at = turn.now + fit.poll.wait_s
         fit.awaited = set(self._active) - {fit.parent}
         self._past.append(fit.poll.id)
         poll = replace(fit.poll, wait_ms=int(CHILD_WAIT_FACTOR * fit.poll.wait_ms))
@@ -115,7 +122,7 @@ class Tree:
         fit.sources = set()
         fit.awaits_own = fit.has_own
         fit.is_answered = False
-        fit.ends_at = turn.now + fit.poll.wait_ms / 1000
+        fit.ends_at = turn.now + fit.poll.wait_s
         for peer in sorted(fit.awaited):
             send_payload(
                 peer, question, turn, id=fit.poll.id, kind=Payload.QUESTION, exchange=fit.exchange
@@ -125,10 +132,7 @@ class Tree:
         """Pass the result on, and end the refit."""
         for peer in sorted(fit.children):
             send_payload(peer, result, turn, id=fit.poll.id, kind=Payload.RESULT)
-        fit.children.clear()
         self._end(fit, fit.awaited, turn)
-
-    # Called by all members
 
     def give_up(self, turn: Turn) -> None:
         """End the refit for this member and its subtree."""
@@ -151,14 +155,14 @@ class Tree:
                 return
             fit.awaited.clear()
             fit.awaits_own = False
-            fit.ends_at = turn.now + 1 + fit.poll.wait_ms / 1000
+            fit.ends_at = turn.now + SLACK_S + fit.poll.wait_s
         if fit.is_complete and fit.parent is not None:
             totals = b"" if fit.totals is None else fit.totals.pack()
             send_payload(
                 fit.parent, totals, turn, id=fit.poll.id, kind=Payload.SUMS, exchange=fit.exchange
             )
             fit.is_answered = True
-            fit.ends_at = turn.now + 1 + PARENT_WAIT_FACTOR * fit.poll.wait_ms / 1000
+            fit.ends_at = turn.now + SLACK_S + PARENT_WAIT_FACTOR * fit.poll.wait_s
 
     def on_poll(self, peer: PeerId, poll: FitPoll, turn: Turn) -> bool:
         """Return True if this member has joined that refit."""

@@ -193,7 +193,7 @@ class LedgerMode(LearningMode):
                 self.refit.on_solved(event, turn)
             case LayerUsed():
                 self.jobs.finish(UseLayer)
-                self.refit.on_used()
+                self.refit.serving.on_job_done()
             case RefitWanted():
                 self.refit.on_wanted()
 
@@ -370,7 +370,7 @@ class LedgerMode(LearningMode):
             updates=peer_steps,
             unpublished=ledger.unpublished,
             pending=jobs.pending
-            + (jobs.needs_empty_job or bool(self.refit and self.refit.owes_layer)),
+            + (jobs.needs_empty_job or bool(self.refit and self.refit.serving.is_outdated)),
             applying=jobs.applying,
             missing=replicator.repair.missing_entries,
             state_digest=jobs.state.hex() if has_fingerprint else "",

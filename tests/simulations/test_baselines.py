@@ -180,7 +180,8 @@ def test_curves_never_run_backward_with_churn() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("lr", "warnings"), [(1e-6, 1), (0.1, 0)])
 def test_reports_a_swarm_that_has_learned_nothing(lr: float, warnings: int) -> None:
-    assert len(p2pnode.simulate(nodes=2, steps=60, lr=lr).warnings) == warnings
+    # A fitted last layer gets 94% even on untrained features.
+    assert len(p2pnode.simulate(nodes=2, steps=60, lr=lr, refit=False).warnings) == warnings
 
 
 @pytest.mark.slow

@@ -19,12 +19,15 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.learning.hooks.unsaved import unsaved
-from p2pnode.protocols.api.refit import LAYER_VALUES_MAX, TENSOR_NAME_BYTES_MAX
+from p2pnode.protocols.api.refit import (
+    LAYER_CLASSES_MAX,
+    LAYER_FEATURES_MAX,
+    LAYER_VALUES_MAX,
+    TENSOR_NAME_BYTES_MAX,
+)
 from p2pnode.protocols.encoding.tensors import parameters_of
 
 SEARCH_STEPS_MAX = 10  # Compiled code never shows its layers.
-WIDTH_MAX = 1 << 14  # Of a layer that is fitted, in features.
-CLASSES_MAX = 1 << 12
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,13 +49,12 @@ class LastLayer:
     Attributes:
         listener: Receives the inputs of each call in training, and the gradient of its outputs.
         has_seen_gradient: True once a step has shown the layer. Compiled code never does.
-        has_sequences: True if its outputs then had more than one row for each sample.
     """
 
     def __init__(self, model: nn.Module, shared: Collection[str]) -> None:
         self.listener: Callable[[Tensor, Tensor], None] | None = None
         self.has_seen_gradient = False
-        self.has_sequences = False
+        self._has_sequences = False
         self._candidates = [layer for layer in model.modules() if isinstance(layer, nn.Linear)]
         self._layer = self._candidates[-1] if self._candidates else None
         parameters = parameters_of(model).items()
@@ -78,7 +80,9 @@ class LastLayer:
     @property
     def named(self) -> NamedLayer | None:
         """The layer, if a refit may replace it."""
-        return None if self.shared is None else self._named.get(self.shared)
+        if self.shared is None or self._has_sequences:
+            return None
+        return self._named.get(self.shared)
 
     def resume(self) -> None:
         """Watch the next step. Call this between steps."""
@@ -123,7 +127,7 @@ class LastLayer:
             self._candidates = []
             self._layer = self._layer if self._skipped else layer
             self.has_seen_gradient = True
-            self.has_sequences = gradient is not None and gradient.dim() != 2
+            self._has_sequences = gradient is not None and gradient.dim() != 2
         if features is None or gradient is None:
             return
         if self.listener is not None and layer is self.shared:
@@ -145,7 +149,8 @@ def _name_layers(
         if type(layer).forward is not nn.Linear.forward or len(weights) != 1 or len(biases) > 1:
             continue
         is_small = (layer.in_features + 1) * layer.out_features <= LAYER_VALUES_MAX
-        is_small &= layer.in_features <= WIDTH_MAX and layer.out_features <= CLASSES_MAX
+        is_small &= layer.in_features <= LAYER_FEATURES_MAX
+        is_small &= layer.out_features <= LAYER_CLASSES_MAX
         if is_small and weights[0] in shared and len(weights[0].encode()) < TENSOR_NAME_BYTES_MAX:
             named[layer] = NamedLayer(layer, weights[0], "".join(biases))
     return named

@@ -15,7 +15,7 @@ from p2pnode.protocols.api.refit import RefitObstacle
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.refit.sums import Floats
 
-PROBE_SAMPLES = 128  # After these, it is clear whether the loss could be a cross-entropy.
+LOSS_CHECK_SAMPLES = 128  # After these, it is clear whether the loss could be a cross-entropy.
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,9 +87,11 @@ def observe_losses(
         if (observation := _observe_loss(layer, compute_loss)) is None:
             break
         observed.append(observation)
-        is_probe = samples < PROBE_SAMPLES <= samples + len(observation.features)
+        is_check_due = samples < LOSS_CHECK_SAMPLES <= samples + len(observation.features)
         samples += len(observation.features)
-        if samples >= count or (is_probe and is_other_loss([each.feedback for each in observed])):
+        if samples >= count or (
+            is_check_due and is_other_loss([each.feedback for each in observed])
+        ):
             break
     return observed
 
@@ -113,7 +115,7 @@ def _observe_loss(layer: nn.Linear, compute_loss: Callable[[], Tensor]) -> Obser
 
 
 def _without_compilation() -> AbstractContextManager[object]:
-    """Compiled code would skip the hook. Asking for that imports the compiler, which is slow."""
+    """Compiled code would skip the hook. `set_stance` would import an unused compiler."""
     is_in_use = "torch._dynamo" in sys.modules
     return torch.compiler.set_stance("force_eager") if is_in_use else nullcontext()
 

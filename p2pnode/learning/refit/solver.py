@@ -1,11 +1,12 @@
-"""Lead a refit: minimize the members' pooled loss over the last layer, and judge the result.
+"""Lead a refit: minimize the members' pooled loss over the last layer, and evaluate the result.
 
 The method is L-BFGS from the trained layer, with a ridge toward that layer, and one gradient per
 exchange. So few steps suffice only on whitened features. The leader whitens with the pooled class
 means and with its *own* spread around them, so no covariance is ever sent.
 
 Each step's layer is a candidate. The one with the lowest held-out loss is kept if it clearly beats
-the trained layer, and harms no class.
+the trained layer, and harms no class. No sum shows the harm to a member that sends none, so there
+is no refit without a `Quorum`.
 """
 
 import math
@@ -31,15 +32,31 @@ WHITENING_SAMPLES_MAX = 512
 VARIANCE_FLOOR = 0.02  # Of the mean variance, for directions in which the leader has none.
 MEANS_WEIGHT = 0.5
 FUTILE_EXCHANGES = 5  # A refit ends if these have gained nothing.
-SHARE_KEPT_MIN = 0.75  # Of each class's share, if members drop out.
+# If members are missing:
+MEMBERS_PER_MISSING = 10
+SHARE_KEPT_MIN = 0.75  # Of the samples, and of each class's share in the first exchange.
 
 GAIN_MIN = 0.002  # In nats.
 STANDARD_ERRORS = 0.5  # A few samples dominate the error, so 2 would refuse gains of six points.
 # A class is dropped if its recall falls from above this to below half of that.
 DROPPED_RECALL = 0.3
-# A class with less than this fraction of an even share may belong to a member that is missing.
+# A class with less than this fraction of an even share may be all that a small member has.
 RARE_SHARE = 0.5
 RARE_RECALL_LOSS_MAX = 0.1  # The mean over those classes.
+
+
+@dataclass(frozen=True, slots=True)
+class Quorum:
+    """The members that have trained the model, with their samples as far as those are known."""
+
+    members: int
+    samples: int = 0
+
+    def is_met(self, totals: Totals) -> bool:
+        """Return True if the sums can stand for all of them."""
+        missing = max(2, self.members) - round(totals.members)
+        has_most_samples = float(totals.weights.sum()) >= SHARE_KEPT_MIN * self.samples
+        return missing <= (self.members // MEMBERS_PER_MISSING if has_most_samples else 0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,21 +116,31 @@ class Solver:
     Args:
         own: The leader's fitted samples.
         first: The totals of the first exchange.
+        quorum: Whose sums are needed.
         has_bias: Whether the layer's bias may change.
         relative_gain_min: The fraction of the held-out loss that a layer must save.
     """
 
     def __init__(
-        self, own: Part, first: Totals, *, has_bias: bool, relative_gain_min: float = 0.0
+        self,
+        own: Part,
+        first: Totals,
+        quorum: Quorum,
+        *,
+        has_bias: bool,
+        relative_gain_min: float = 0.0,
     ) -> None:
         self._first = first
+        self._quorum = quorum
+        self._members = round(first.members)
+        self._lacks_members = not quorum.is_met(first)
         self._relative_gain_min = relative_gain_min
         self._exchanges = 1
         self._lacking = np.flatnonzero(~((first.weights > 0) & (first.held_out_weights > 0)))
         self._best: tuple[Totals, Floats] | None = None
         self._harmed: Integers = np.zeros(0, np.intp)
         self._has_gained = False
-        self._is_over = first.members < 2 or len(self._lacking) > 0
+        self._is_over = self._lacks_members or len(self._lacking) > 0
         if self._is_over:
             return
         self._whitening = _Whitening(own, first, has_bias=has_bias)
@@ -131,13 +158,15 @@ class Solver:
         self._change = unpack_coarse(question).reshape(self._position.shape)
         return question
 
-    def tell(self, totals: Totals) -> None:
+    def update(self, totals: Totals) -> None:
         """Take the answer to the last question."""
         self._exchanges += 1
         if not self._is_representative(totals):
+            self._members = round(totals.members) if self._best is None else self._members
+            self._lacks_members = self._best is None
             self._is_over = True
             return
-        self._judge(totals)
+        self._evaluate(totals)
         trial = self._point_at(self._position, totals)
         step = trial.position - self._point.position
         curvature = trial.gradient - self._point.gradient
@@ -153,9 +182,9 @@ class Solver:
 
     def conclude(self) -> tuple[RefitReport, Floats | None]:
         """Return what the refit has found, and the change of the layer if it is kept."""
-        members = round(self._first.members)
-        if members < 2:
-            return RefitReport(RefitOutcome.ONE_MEMBER, 1), None
+        members = self._members
+        if self._lacks_members:
+            return RefitReport(RefitOutcome.LACKS_MEMBERS, members), None
         if len(self._lacking):
             classes = _named(self._lacking)
             return RefitReport(RefitOutcome.LACKS_CLASSES, members, classes=classes), None
@@ -197,9 +226,10 @@ class Solver:
         """A few members less hardly change a large swarm's sums."""
         first = self._first.weights
         least = SHARE_KEPT_MIN * first / first.sum() * totals.weights.sum()
-        return bool((totals.weights >= least).all() and (totals.held_out_weights > 0).all())
+        has_classes = (totals.weights >= least).all() and (totals.held_out_weights > 0).all()
+        return bool(has_classes) and self._quorum.is_met(totals)
 
-    def _judge(self, totals: Totals) -> None:
+    def _evaluate(self, totals: Totals) -> None:
         self._has_gained |= totals.gain > 0
         gain_min = max(
             GAIN_MIN * float(totals.held_out_weights.sum()),

@@ -14,6 +14,7 @@ from p2pnode.protocols.refit.sums import Floats, Sums
 
 _SCALARS = 6
 _CLASS_ARRAYS = 4
+_MEMBERS_MAX = 1 << 24
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,6 +61,8 @@ class Totals:
         members, squared_weights, fitted_gain, loss, gain, squared_gains = sums.exact[:_SCALARS]
         weights, held_out, before, after = sums.exact[_SCALARS:].reshape(_CLASS_ARRAYS, classes)
         rows = sums.coarse.reshape(-1, classes)
+        if len(rows) not in (features + 1, 2 * features + 1) or not 0 <= members <= _MEMBERS_MAX:
+            raise ValueError("sums that fit no layer of this size")
         return cls(
             members=float(members),
             squared_weights=float(squared_weights),

@@ -18,7 +18,7 @@ from p2pnode.learning.host import Host
 from p2pnode.learning.refit.objective import read_objective
 from p2pnode.learning.refit.observing import RefitSource, to_array
 from p2pnode.learning.refit.records import Records
-from p2pnode.learning.refit.solver import Solver
+from p2pnode.learning.refit.solver import Quorum, Solver
 from p2pnode.learning.refit.totals import Totals
 from p2pnode.learning.scoring.guard import SEVERE_REGRESSION
 from p2pnode.learning.scoring.scorer import Scorer, regression
@@ -75,7 +75,7 @@ class Refitter:
     Args:
         host: Observes the samples, and holds the copy of a large model.
         model: The sum.
-        authors: Knows this member's averaging weight.
+        authors: Knows this member's averaging weight, and who else has trained.
         scorer: Checks a peer's layer on local data.
         find_obstacle: Returns what is known to keep this member from sending sums.
     """
@@ -264,20 +264,24 @@ class Refitter:
             features = own.features.shape[1]
             totals = Totals.unpack(job.totals, features=features, classes=own.logits.shape[1])
             if work.solver is None:
-                gain_min = LAGGING_GAIN_MIN if job.is_training else 0.0
+                will_lag = work.snapshot.version is None  # Training goes on beside the copy.
+                gain_min = LAGGING_GAIN_MIN if will_lag else 0.0
+                quorum = Quorum(*self._authors.count_recent())
                 work.solver = Solver(
-                    own, totals, has_bias=bool(layer.bias), relative_gain_min=gain_min
+                    own, totals, quorum, has_bias=bool(layer.bias), relative_gain_min=gain_min
                 )
             else:
-                work.solver.tell(totals)
+                work.solver.update(totals)
             if question := work.solver.ask():
                 return LayerSolved(question=question)
             report, change = work.solver.conclude()
         except ValueError, ArithmeticError:  # A member has sent absurd numbers.
             log.debug("could not solve a refit", exc_info=True)
             return LayerSolved()
-        if change is None or not self._is_valid(work.snapshot):
-            return LayerSolved(report=report if change is None else None)
+        if change is None:
+            return LayerSolved(report=report)
+        if not self._is_valid(work.snapshot):
+            return LayerSolved()
         return LayerSolved(report=report, layer=_changed(layer, work.snapshot.weights, change))
 
 

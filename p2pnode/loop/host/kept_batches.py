@@ -1,15 +1,15 @@
 """Keep the inputs of some of a training loop's batches, so that a refit can run them again.
 
 A batch is the arguments of the outermost module around the last layer that the script calls, and
-the gradient that its logits get. Its labels follow from that; see `refit.objective`. Batches are
-kept for a while, and then not for longer, so that most steps cost nothing.
+the gradient that its logits get. Its labels follow from that; see `refit.objective`. Once the
+buffer is full of new batches, capturing pauses for `PAUSE_SAMPLES`, so most steps cost nothing.
 
 The modules are watched through the attribute that `Module.compile` uses. A forward pre-hook would
-make `torch.jit.script` fail, and pickles leave that attribute out.
+make `torch.jit.script` fail. Pickles, copies and replicas of the model don't get the attribute.
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -21,14 +21,14 @@ from torch import Tensor, nn
 from p2pnode.learning.forward import map_tensors
 from p2pnode.learning.refit.objective import Feedback, is_other_loss
 from p2pnode.learning.refit.observing import (
-    PROBE_SAMPLES,
+    LOSS_CHECK_SAMPLES,
     Observation,
     make_feedback,
     on_each_call,
     to_array,
 )
 from p2pnode.protocols.api.refit import RefitObstacle
-from p2pnode.protocols.encoding.tensors import unwrapped
+from p2pnode.protocols.encoding.tensors import parameters_of, unwrapped
 
 SAMPLES_MAX = 4096
 PAUSE_SAMPLES = 3 * SAMPLES_MAX
@@ -38,6 +38,7 @@ BYTES_MIN = 16 << 20
 BYTES_MAX = 256 << 20
 FAILED_STEPS_MAX = 20  # Without a batch, from the start.
 _CALL = "_compiled_call_impl"
+_METHODS = (_CALL, "__getstate__", "_replicate_for_data_parallel")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -91,69 +92,80 @@ class _Batch:
 class KeptBatches:
     """The latest batches that were kept of one model, which calls `layer` last.
 
+    Only a module with all `shared` parameters counts, because its inputs can't depend on them.
+
     Attributes:
         obstacle: Why no batches are kept any longer, if so.
         step_samples: The number of samples in the latest step that was kept.
     """
 
-    def __init__(self, model: nn.Module, layer: nn.Linear) -> None:
+    def __init__(self, model: nn.Module, layer: nn.Linear, shared: Collection[str]) -> None:
         self.obstacle = RefitObstacle.NONE
         self.step_samples = 0
         self._layer = layer
+        needed = {id(value) for name, value in parameters_of(model).items() if name in shared}
         modules = unwrapped(model).modules()
-        self._around = [each for each in modules if any(part is layer for part in each.modules())]
+        self._around = [each for each in modules if needed <= set(map(id, each.parameters()))]
         model_bytes = sum(value.nbytes for value in model.parameters())
         self._bytes_max = min(BYTES_MAX, max(BYTES_MIN, MODEL_SIZES_MAX * model_bytes))
         self._batches: deque[_Batch] = deque()
         self._samples = 0
         self._bytes = 0
         self._new: list[_Batch] = []  # Of this step.
-        self._watched: dict[nn.Module, Callable[..., Any]] = {}
+        self._watched: list[nn.Module] = []
+        self._is_on = False
         self._is_in_call = False
-        self._is_probed = False
+        self._has_checked_loss = False
         self._failed_steps = 0
         self._fresh = 0  # The samples since the last pause.
         self._paused_steps = 0  # That are left.
-
-    def __len__(self) -> int:
-        return self._samples
 
     def after_step(self) -> None:
         """Keep the batches of the step that has ended, and decide whether to watch the next."""
         if self._paused_steps:
             self._paused_steps -= 1
-        elif self._watched:
-            self._keep([batch for batch in self._new if batch.samples])
+        elif self._is_on:
+            try:
+                self._keep([batch for batch in self._new if batch.samples])
+            except RuntimeError:  # The tensors were inside `vmap`.
+                self._give_up(RefitObstacle.NO_INPUTS)
         self._new = []
         if self._paused_steps or self.obstacle is not RefitObstacle.NONE:
             self.pause()
-        elif not self._watched:
+        elif not self._is_on:
+            self._is_on = True
             for module in self._around:
                 if getattr(module, _CALL) is None:
-                    self._watched[module] = vars(module)[_CALL] = partial(self._call, module)
-            self._failed_steps += not self._watched
+                    self._watched.append(module)
+                    methods = zip(_METHODS, (self._call, _plain_state, _plain_replica), strict=True)
+                    vars(module).update({name: partial(each, module) for name, each in methods})
 
     def pause(self) -> None:
         """Leave the model alone until the next step."""
-        for module, call in self._watched.items():
-            if vars(module).get(_CALL) is call:
-                del vars(module)[_CALL]
-        self._watched = {}
+        for module in self._watched:
+            _remove_methods(vars(module))
+        self._watched = []
+        self._is_on = False
 
-    def observe(self, count: int) -> list[Observation]:
-        """Run the latest batches again, with the weights and the mode that the model has now."""
+    def observe(self, count: int, *, records: int) -> list[Observation]:
+        """Run the latest batches again, with the weights and the mode that the model has now.
+
+        They cover at most one pass over the `records`, if that number is known. An augmented record
+        would otherwise count as several.
+        """
         if self._layer.weight.device.type != "cpu":
             torch.accelerator.synchronize(self._layer.weight.device)  # For the copies.
         observed = []
+        samples = 0
         for batch in reversed(self._batches):
-            if count <= 0:
+            if samples >= count or 0 < records < samples + batch.samples:
                 break
             found = batch.features(self._layer)
             if len(found) != 1 or found[0].shape[:-1] != (batch.samples,):
                 self._give_up(RefitObstacle.NO_INPUTS)  # The model differs in evaluation mode.
                 return []
             observed.append(Observation(to_array(found[0]), batch.feedback()))
-            count -= batch.samples
+            samples += batch.samples
         return observed
 
     def _keep(self, batches: Sequence[_Batch]) -> None:
@@ -176,8 +188,8 @@ class KeptBatches:
         if self._fresh > self._samples:  # All batches are fresh.
             self._fresh = 0
             self._paused_steps = PAUSE_SAMPLES // self.step_samples
-        if self._samples >= PROBE_SAMPLES and not self._is_probed:
-            self._is_probed = True
+        if self._samples >= LOSS_CHECK_SAMPLES and not self._has_checked_loss:
+            self._has_checked_loss = True
             if is_other_loss([batch.feedback() for batch in self._batches]):
                 self._give_up(RefitObstacle.OTHER_LOSS)
 
@@ -220,6 +232,25 @@ class KeptBatches:
                 autocast=torch.get_autocast_dtype(device) if is_cast else None,
             )
         return None
+
+
+def _remove_methods(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Remove what `KeptBatches` has added. `Module.compile` may have replaced the call since."""
+    for name in _METHODS:
+        if isinstance(attributes.get(name), partial):
+            del attributes[name]
+    return attributes
+
+
+def _plain_state(module: nn.Module) -> object:
+    state = type(module).__getstate__(module)  # type: ignore[no-untyped-call]
+    return _remove_methods(dict(state)) if isinstance(state, dict) else state
+
+
+def _plain_replica(module: nn.Module) -> nn.Module:
+    replica: nn.Module = type(module)._replicate_for_data_parallel(module)  # type: ignore[no-untyped-call]
+    _remove_methods(vars(replica))
+    return replica
 
 
 def _is_training(layer: nn.Linear) -> bool:

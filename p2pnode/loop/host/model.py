@@ -83,7 +83,7 @@ class LoopModel:
         self.statistics = RunningStatistics(model, buffer_names)
         self.optimizers = OptimizerHook(model, names)
         self.last_layer = LastLayer(model, names)
-        self.refit_source = LoopRefitSource(model, self.last_layer, self._serving)
+        self.refit_source = LoopRefitSource(model, names, self.last_layer, self._serving)
         self.on_given_up: Callable[[], None] = lambda: None
         self.losses = RecentLosses()
         self.steps = 0
@@ -230,12 +230,12 @@ class LoopModel:
             self.unshared.repair()
 
     @contextmanager
-    def holding(self, state: Model) -> Iterator[None]:
+    def holding(self, state: Model, *, is_evaluated: bool = False) -> Iterator[None]:
         """See `SharedParameters.holding`. Forward passes in it don't count as training inputs."""
         self._capture.close()  # The next step installs its hook again.
         self.is_evaluating = True
         try:
-            with self.parameters.holding(state):
+            with self.parameters.holding(state, is_evaluated=is_evaluated):
                 yield
         finally:
             self.is_evaluating = False
@@ -243,19 +243,16 @@ class LoopModel:
     @contextmanager
     def _serving(self, state: Model) -> Iterator[None]:
         """Run the model as the shared model `state`, and leave no trace in it."""
-        self._capture.close()
         attributes = [(layer, dict(vars(layer))) for layer in self.model.modules()]
-        self.is_evaluating = True
         try:
             with (
                 keeping_random_state(self.model),
                 torch.no_grad(),
-                self.parameters.holding(state, is_evaluated=True),
+                self.holding(state, is_evaluated=True),
             ):
                 self.statistics.load(self.statistics.pooled)
                 yield
         finally:
-            self.is_evaluating = False
             for layer, values in attributes:  # Such as the state of a recurrent network.
                 vars(layer).update(values)
 

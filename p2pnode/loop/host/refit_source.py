@@ -1,11 +1,13 @@
-"""Observe a training loop's samples for a refit: from kept batches, or as the script says."""
+"""Observe a training loop's samples for a refit: from kept batches, or from a loader."""
 
-from collections.abc import Callable, Iterable
+import copy
+from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 from p2pnode.learning.hooks.last_layer import LastLayer, NamedLayer
 from p2pnode.learning.refit.observing import Observation, RefitSource, observe_losses
@@ -19,8 +21,12 @@ class LoopRefitSource(RefitSource):
 
     Args:
         model: The loop's model.
+        shared: The names of its shared parameters.
         last_layer: Finds the layer.
         serving: Returns a context in which the model is a shared model in evaluation mode.
+
+    Attributes:
+        records: The number of training samples, or 0 if it is unknown.
     """
 
     is_immediate = False
@@ -28,10 +34,13 @@ class LoopRefitSource(RefitSource):
     def __init__(
         self,
         model: nn.Module,
+        shared: Collection[str],
         last_layer: LastLayer,
         serving: Callable[[Model], AbstractContextManager[object]],
     ) -> None:
+        self.records = 0
         self._model = model
+        self._shared = shared
         self._last_layer = last_layer
         self._serving = serving
         self._is_enabled = False
@@ -48,6 +57,9 @@ class LoopRefitSource(RefitSource):
         """See `Swarm.refit_with`."""
         self.pause()
         self._kept = None
+        if isinstance(loader, DataLoader) and loader.persistent_workers:
+            loader = copy.copy(loader)  # A second pass would reset the one that the loop is in.
+            vars(loader).update(persistent_workers=False, _iterator=None)
         self._given = (loader, compute_loss)
 
     def after_step(self) -> None:
@@ -56,9 +68,9 @@ class LoopRefitSource(RefitSource):
             return
         self._steps += 1
         self._layer = self._last_layer.named
-        is_called = self._last_layer.has_seen_gradient and not self._last_layer.has_sequences
+        is_called = self._last_layer.has_seen_gradient
         if is_called and self._layer is not None and self._kept is None and self._given is None:
-            self._kept = KeptBatches(self._model, self._layer.module)
+            self._kept = KeptBatches(self._model, self._layer.module, self._shared)
         if self._kept is not None:
             self._kept.after_step()
 
@@ -82,7 +94,7 @@ class LoopRefitSource(RefitSource):
     def obstacle(self) -> RefitObstacle:
         if not self._is_enabled:
             return RefitObstacle.OFF
-        if self._layer is None or self._last_layer.has_sequences:
+        if self._layer is None:
             return RefitObstacle.NO_LAYER
         if self._given is not None:
             return RefitObstacle.NONE
@@ -96,7 +108,7 @@ class LoopRefitSource(RefitSource):
         assert self._layer is not None, "there is no obstacle"
         with self._serving(weights):
             if self._given is None:
-                return [] if self._kept is None else self._kept.observe(count)
+                return [] if self._kept is None else self._kept.observe(count, records=self.records)
             loader, compute_loss = self._given
             losses = (partial(compute_loss, batch) for batch in loader)
             return observe_losses(self._layer.module, losses, count)

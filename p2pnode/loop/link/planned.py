@@ -197,7 +197,8 @@ class PlannedRun:
             if is_same:
                 break
         if has_layer():
-            self._refit_pause = self._calls_until_refit = 0
+            self._refit_pause = 0
+            self._calls_until_refit = 0
         elif wants_refit:
             self._calls_until_refit = self._refit_pause
             self._refit_pause = min(REFIT_PAUSE_MAX, max(1, 2 * self._refit_pause))

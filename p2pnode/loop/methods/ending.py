@@ -21,6 +21,7 @@ from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.rounds.planned.status import MemberProgress
 from p2pnode.protocols.rounds.status import DepartureStatus
 from p2pnode.status.progress import SwarmProgress, contributions, describe_minority
+from p2pnode.status.refit import REMEDIES, describe_report
 from p2pnode.storage.runs import Run
 
 DELIVERY_S_MAX = 10.0  # Further time for the last updates to cross a slow link.
@@ -115,16 +116,21 @@ class Ending:
             self._waiting.until(is_delivered)
         self._wait_for(ApplyArrived())
 
-    def suggest_refit(self) -> None:
-        """Name `refit_with` if the members' data differ, and only that call is missing."""
+    def explain_missing_refit(self) -> None:
+        """Say what has prevented a refit, if the members' data differ and it can be remedied."""
         learner = self._session.learner
-        lacks_inputs = learner.rounds.find_refit_obstacle() is RefitObstacle.NO_INPUTS
         has_drift = learner.outer_step.has_drift or learner.outer_step.has_corrected
-        if lacks_inputs and has_drift and not learner.refitter.names:
+        if not has_drift or learner.refitter.names:
+            return
+        if learner.rounds.find_refit_obstacle() is RefitObstacle.NO_INPUTS:
             notify(
                 "the last layer was not refit, because p2pnode can't run this script's model",
                 "if it is a classifier, call swarm.refit_with(loader, compute_loss) after join()",
             )
+        elif (progress := self._node.read_progress()) and progress.ledger and progress.ledger.refit:
+            report = progress.ledger.refit.report
+            if report is not None and report.outcome in REMEDIES:
+                notify(f"the last layer stays {describe_report(report)}", REMEDIES[report.outcome])
 
     def choose(self, run: Run, local: Model, *, has_loaded: bool, has_waited: bool) -> Outcome:
         """Decide whether the shared weights replace `local`, and save those if so."""

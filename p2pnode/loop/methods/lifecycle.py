@@ -208,7 +208,7 @@ class Lifecycle:
             if wait:
                 self._ending.wait_for_end()
             self._ending.deliver()
-            self._ending.suggest_refit()
+            self._ending.explain_missing_refit()
             return self._ending.choose(member.run, local, has_loaded=has_loaded, has_waited=wait)
 
         with self._aborting_on_error():

@@ -55,7 +55,7 @@ class TaskRefitSource(RefitSource):
 
     @property
     def obstacle(self) -> RefitObstacle:
-        if self.layer is None or self._last_layer.has_sequences:
+        if self.layer is None:
             return RefitObstacle.NO_LAYER
         return RefitObstacle.OTHER_LOSS if self._has_other_loss else RefitObstacle.NONE
 

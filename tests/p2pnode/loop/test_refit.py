@@ -165,15 +165,16 @@ def test_a_setting_turns_it_off(tmp_path, setting):
     ann, bob = Script(configs={1: {setting: False}}).run(tmp_path)
     assert contents(ann.model) == contents(bob.model)
     assert accuracy(ann.model) < POOR_ACCURACY
-    assert ann.refit.report.outcome is RefitOutcome.ONE_MEMBER
+    assert ann.refit.report.outcome is RefitOutcome.LACKS_MEMBERS
     assert bob.refit.obstacle is RefitObstacle.OFF
 
 
-def test_a_member_that_sends_no_sums_holds_the_same_bits(tmp_path):
-    endings = Script(members=3, configs={2: {"sparse.refit": False}}).run(tmp_path)
-    assert_one_good_model([ending.copies[0] for ending in endings])
-    assert_one_good_model([ending.model for ending in endings])
-    assert endings[2].refit.report.members == 2
+def test_no_layer_is_fitted_at_the_cost_of_a_member_that_sends_no_sums(tmp_path):
+    endings = Script(members=3, configs={2: {"sparse.refit": False}}, epochs=8).run(tmp_path)
+    assert any("the last layer stays as trained" in ending.printed for ending in endings)
+    assert len({contents(ending.model) for ending in endings}) == 1
+    assert not any(ending.refit.is_used for ending in endings)
+    assert "and got only 2" in describe_refit(endings[2].refit)
 
 
 def test_training_does_not_continue_from_the_layer_if_the_script_changes_other_weights(tmp_path):
@@ -316,9 +317,7 @@ def test_refit_with_refuses_batches_that_it_could_read_only_once(tmp_path):
 
 
 @pytest.mark.parametrize("uses_epochs", [True, False])
-def test_the_others_end_with_one_fitted_model_if_the_leader_dies(
-    tmp_path, monkeypatch, uses_epochs
-):
+def test_the_others_end_with_one_model_if_the_leader_dies(tmp_path, monkeypatch, uses_epochs):
     leaders = []
     solve = Refitter._solve
 
@@ -337,4 +336,4 @@ def test_the_others_end_with_one_fitted_model_if_the_leader_dies(
     script = Script(members=4, arguments=arguments, uses_epochs=uses_epochs, epochs=4, rate=0.001)
     endings = script.run(tmp_path, kill_leader)
     assert len(endings) == 3
-    assert_one_good_model([ending.model for ending in endings])
+    assert len({contents(ending.model) for ending in endings}) == 1

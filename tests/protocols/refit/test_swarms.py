@@ -94,11 +94,21 @@ def test_a_member_that_trains_on_alone_gives_the_fitted_model_up():
     assert swarm[0].model.learner.refitter.weights is None
 
 
+def test_a_member_that_rests_alone_keeps_the_fitted_model():
+    swarm = trained_swarm()
+    swarm.run_until(lambda: are_all_fitted(swarm), 120)
+    swarm.stop(1, 2)
+    rest(swarm)
+    swarm.run(120)
+    assert_one_good_model(swarm)
+
+
 def test_a_member_that_returns_gets_the_layer():
-    swarm = trained_swarm(6)
+    swarm = trained_swarm(10)
     swarm.stop(5)
     rest(swarm)
     swarm.settle()
+    assert_one_good_model(swarm)
     swarm.start(5)
     rest(swarm)
     swarm.run_until(lambda: are_all_fitted(swarm), 60)
@@ -106,14 +116,15 @@ def test_a_member_that_returns_gets_the_layer():
     assert_one_good_model(swarm)
 
 
-def test_the_trained_layer_stays_until_the_only_member_with_a_class_is_back():
-    swarm = trained_swarm()
+@pytest.mark.parametrize("groups", [2, 3])
+def test_the_trained_layer_stays_until_a_member_is_back(groups):
+    swarm = trained_swarm(groups=groups)
     rest(swarm)
     swarm.run(0.9)
     swarm.partition([0, 1], [2])
     swarm.run(30)
     refit = swarm[0].status.refit
-    assert (refit.report.outcome, refit.report.classes) == (RefitOutcome.LACKS_CLASSES, (2, 5, 8))
+    assert (refit.report.outcome, refit.report.members) == (RefitOutcome.LACKS_MEMBERS, 2)
     assert not refit.is_used
     swarm.heal()
     swarm.run_until(lambda: are_all_fitted(swarm), 60)
@@ -121,10 +132,17 @@ def test_the_trained_layer_stays_until_the_only_member_with_a_class_is_back():
     assert_one_good_model(swarm)
 
 
+def test_a_member_that_has_left_long_ago_is_not_needed():
+    swarm = trained_swarm(4)
+    swarm.stop(3)
+    swarm.run_until(lambda: are_all_fitted(swarm), 300)
+    assert_one_good_model(swarm)
+
+
 @pytest.mark.parametrize("exchange", [1, 5])
 @pytest.mark.parametrize("victim", ["leader", "follower"])
 def test_a_death_during_the_refit_blocks_nobody(victim, exchange):
-    swarm = trained_swarm(6)
+    swarm = trained_swarm(10)
     leaders = []
 
     def count_steps(number, job):
@@ -137,7 +155,7 @@ def test_a_death_during_the_refit_blocks_nobody(victim, exchange):
     rest(swarm)
     swarm.poll_s = 0.01
     swarm.run_until(lambda: len(leaders) >= exchange, 60)
-    swarm.stop((leaders[-1] + (victim == "follower")) % 6)
+    swarm.stop((leaders[-1] + (victim == "follower")) % 10)
     swarm.poll_s = 0.1
     swarm.settle(60)
     assert len({served(node) for node in swarm.running}) == 1
@@ -147,13 +165,13 @@ def test_a_death_during_the_refit_blocks_nobody(victim, exchange):
 
 
 def test_a_member_under_a_data_cap_sends_no_sums_but_gets_the_layer():
-    swarm = trained_swarm(6)
+    swarm = trained_swarm(10)
     swarm.post(5, ev.BulkAllowed(False))
     rest(swarm)
     swarm.settle()
     assert_one_good_model(swarm)
     refit = swarm[5].status.refit
-    assert (refit.report.members, refit.obstacle) == (5, RefitObstacle.OFF)
+    assert (refit.report.members, refit.obstacle) == (9, RefitObstacle.OFF)
 
 
 def test_the_sums_of_a_fleet_are_added_up_on_their_way():

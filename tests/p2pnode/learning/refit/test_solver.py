@@ -7,7 +7,7 @@ import pytest
 
 from p2pnode.learning.refit.objective import Objective, log_softmax
 from p2pnode.learning.refit.records import Records
-from p2pnode.learning.refit.solver import Solver
+from p2pnode.learning.refit.solver import Quorum, Solver
 from p2pnode.learning.refit.totals import Totals
 from p2pnode.protocols.api.refit import EXCHANGES_MAX, RefitOutcome
 from p2pnode.protocols.refit.sums import Sums, unpack_coarse
@@ -70,7 +70,7 @@ def logits_of(layer, features):
     return features @ layer[:-1] + layer[-1]
 
 
-def refit(members, layer, *, leave_after=EXCHANGES_MAX):
+def refit(members, layer, *, leave_after=EXCHANGES_MAX, quorum=None):
     """Return the report, the resulting layer, and the bytes that one member has sent."""
     sent = []
 
@@ -82,9 +82,11 @@ def refit(members, layer, *, leave_after=EXCHANGES_MAX):
         totals = sum(others, first).pack()
         return Totals.unpack(totals, features=len(layer) - 1, classes=layer.shape[1])
 
-    solver = Solver(members[0].fitted, exchange(None), has_bias=True)
+    solver = Solver(
+        members[0].fitted, exchange(None), quorum or Quorum(len(members)), has_bias=True
+    )
     while question := solver.ask():
-        solver.tell(exchange(unpack_coarse(question).reshape(layer.shape)))
+        solver.update(exchange(unpack_coarse(question).reshape(layer.shape)))
     report, change = solver.conclude()
     assert len(sent) <= EXCHANGES_MAX
     assert (change is not None) == (report.outcome is RefitOutcome.KEPT)
@@ -144,7 +146,7 @@ def test_a_class_with_too_few_records_prevents_the_refit(records):
     assert (report.outcome, report.classes) == (RefitOutcome.LACKS_CLASSES, (5,))
 
 
-def test_a_class_that_mostly_an_absent_member_has_keeps_its_recall():
+def test_a_rare_class_keeps_its_recall():
     blobs = Blobs()
     members = [blobs.member(blobs.best, [400] * 5 + [20]) for _ in range(2)]
     report, layer, _ = refit(members, blobs.best)
@@ -163,7 +165,30 @@ def test_a_member_that_leaves_with_its_classes_ends_the_refit_with_what_all_have
 def test_one_member_alone_fits_nothing():
     blobs = Blobs()
     report, _, _ = refit([blobs.member(blobs.biased(), 200)], blobs.biased())
-    assert report.outcome is RefitOutcome.ONE_MEMBER
+    assert report.outcome is RefitOutcome.LACKS_MEMBERS
+
+
+@pytest.mark.parametrize(
+    ("senders", "quorum", "outcome"),
+    [
+        (3, Quorum(4), RefitOutcome.LACKS_MEMBERS),
+        (9, Quorum(10, samples=6000), RefitOutcome.KEPT),
+        (9, Quorum(10, samples=9000), RefitOutcome.LACKS_MEMBERS),
+        (8, Quorum(10), RefitOutcome.LACKS_MEMBERS),
+    ],
+)
+def test_only_a_large_swarm_may_lack_a_member_and_only_a_small_one(senders, quorum, outcome):
+    blobs = Blobs()
+    members = [blobs.member(blobs.biased(), 100) for _ in range(senders)]
+    report, _, _ = refit(members, blobs.biased(), quorum=quorum)
+    assert (report.outcome, report.members) == (outcome, senders)
+
+
+def test_sums_for_a_layer_of_another_size_are_refused():
+    blobs = Blobs()
+    packed = blobs.member(blobs.best, 100).measure(blobs.best).pack()
+    with pytest.raises(ValueError, match="fit no layer"):
+        Totals.unpack(packed, features=blobs.features + 1, classes=blobs.classes)
 
 
 @pytest.mark.parametrize("repeats", [1, 10])
