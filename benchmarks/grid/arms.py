@@ -29,7 +29,7 @@ from p2pnode.simulations.simulation import Simulation
 from p2pnode.simulations.swarm.swarm import start_times
 
 STEP_S = 0.05
-QUIET_S = 3.0  # For the last updates of an open-ended run to arrive.
+QUIET_S = 6.0  # For the last updates of an open-ended run to arrive, and for a refit.
 VALIDATION_SAMPLES = 256  # Of a daemon. They are among its training samples.
 PLANNED_TIME_FACTOR = 20  # Only against hangs.
 
