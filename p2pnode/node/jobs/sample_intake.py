@@ -1,7 +1,7 @@
 """Pass new samples on to the training process, and decide when the node idles.
 
-A node with a `SampleBuffer` trains only while that is useful; see `bursts`. An idle node still
-receives, applies and relays its peers' updates, and the core wakes it while a peer trains.
+A node with a `SampleBuffer` trains only while that is useful; see `bursts` and `isolation`. An idle
+node still receives, applies and relays its peers' updates, and a peer's training wakes it.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from p2pnode.errors import P2PNodeError
 from p2pnode.ipc.errors import log_level_for
 from p2pnode.ipc.messages import EvaluateModel, ReadSamples, Ready
 from p2pnode.node.jobs.bursts import BurstSchedule, Reading
+from p2pnode.node.jobs.isolation import Isolation
 from p2pnode.node.jobs.job_queue import JobQueue
 from p2pnode.node.persistence.sample_writer import SampleWriter
 from p2pnode.node.scheduling import next_due_time
@@ -41,6 +42,7 @@ class SampleIntake:
         trainer: The started trainer.
         jobs: Its queue.
         members: Returns the number of the swarm's members.
+        is_cut_off: See `isolation`.
 
     Attributes:
         state: WORKING, IDLE or NO_SAMPLES.
@@ -57,6 +59,7 @@ class SampleIntake:
         trainer: TrainerClient,
         jobs: JobQueue,
         members: Callable[[], int],
+        is_cut_off: Callable[[], bool],
     ) -> None:
         assert ready.buffer is not None, "the task has a buffer"
         self._trainer = trainer
@@ -64,7 +67,6 @@ class SampleIntake:
         self._members = members
         self._loop = asyncio.get_running_loop()
         self.writer = SampleWriter(directory / SAMPLES_FILE, ready.buffer)
-        self.state = TrainerState.WORKING if ready.samples else TrainerState.NO_SAMPLES
         self.stored = ready.buffer.stored
         self.setup = ready.setup
         self._has_work = asyncio.Event()
@@ -73,9 +75,16 @@ class SampleIntake:
         self._burst_added = ready.buffer.added  # The samples that the last burst has started with.
         self._evaluated: tuple[int, int] | None = None  # The added samples and the steps then.
         self._evaluate_at = -math.inf
+        self._isolation = Isolation(is_cut_off, is_classifier=ready.is_share)
+        self._isolation.follow(ready.steps)
+        self.state = self._state_with_samples if ready.samples else TrainerState.NO_SAMPLES
 
     def start_burst(self) -> None:
-        """Train until the next plateau, even without new samples."""
+        """Train until the next plateau, even without new samples or peers."""
+        self._isolation.release()
+        self._begin_burst()
+
+    def _begin_burst(self) -> None:
         self._bursts.start()
         self._burst_added = self.writer.added
         self._evaluated = None
@@ -104,9 +113,11 @@ class SampleIntake:
                 continue
             if state is not self.state:
                 self.state = state
-                log.info("training: %s, with %d samples in the buffer", state, self.stored)
+                why = " until a peer is back" if self._isolation.holds else ""
+                log.info("training: %s%s, with %d samples in the buffer", state, why, self.stored)
                 on_state_changed()
-            if state is TrainerState.WORKING or self._has_new_samples:
+            is_in_burst = self._bursts.is_training and state is not TrainerState.NO_SAMPLES
+            if is_in_burst or self._has_new_samples:
                 self._has_work.set()
             is_resting = state is TrainerState.IDLE
             await asyncio.sleep(IDLE_READ_INTERVAL_S if is_resting else READ_INTERVAL_S)
@@ -126,13 +137,21 @@ class SampleIntake:
         self._jobs.progress.metrics.samples = result.samples
         if not result.samples:
             return TrainerState.NO_SAMPLES
+        was_held = self._isolation.holds
+        self._isolation.follow(result.steps)
         is_due = self._has_new_samples and self._bursts.wants_samples(time.monotonic())
+        is_due |= was_held and not self._isolation.holds and self._bursts.is_training
         if is_due or self.state is TrainerState.NO_SAMPLES:
-            self.start_burst()
+            self._begin_burst()
             self._burst_added = added  # Later samples have not been read.
         # Unpublished steps, such as those before the first contact, can't improve the shared model.
         await self._evaluate_if_due(added, result.steps - self._jobs.ledger_jobs.withheld_steps)
-        return TrainerState.WORKING if self._bursts.is_training else TrainerState.IDLE
+        return self._state_with_samples
+
+    @property
+    def _state_with_samples(self) -> TrainerState:
+        is_working = self._bursts.is_training and not self._isolation.holds
+        return TrainerState.WORKING if is_working else TrainerState.IDLE
 
     async def _evaluate_if_due(self, added: int, steps: int) -> None:
         started = time.monotonic()
@@ -153,7 +172,15 @@ class SampleIntake:
                 stored=self.stored,
                 members=self._members(),
             )
+            self._record(reading)
+
+    def _record(self, reading: Reading) -> None:
+        if self._isolation.is_news(reading):
+            self.start_burst()
+        elif not self._isolation.holds:
             self._bursts.record(reading, time.monotonic())
+            if not self._bursts.is_training:
+                self._isolation.end_burst()
 
     @property
     def _has_new_samples(self) -> bool:

@@ -37,6 +37,7 @@ from p2pnode.network.transport import RunOffer, Transport
 from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.control import Handler, control_server
 from p2pnode.node.driver import CoreDriver
+from p2pnode.node.jobs.isolation import is_cut_off
 from p2pnode.node.jobs.job_queue import JobQueue
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
 from p2pnode.node.jobs.plateau_watch import PlateauWatch, may_be_satisfied
@@ -471,12 +472,14 @@ class NodeBuilder:
         self._stack.push_async_callback(history.write)
         intake = None
         if ready.buffer is not None:
+            own_id = peer_text(member.identity.peer)
             intake = SampleIntake(
                 config.data_dir,
                 ready,
                 trainer=services.trainer,
                 jobs=jobs,
                 members=lambda: len(member.access.roster.members),
+                is_cut_off=lambda: is_cut_off(core.status(time.monotonic()), own_id),
             )
             self._stack.push_async_callback(asyncio.to_thread, intake.writer.close)
         elif may_be_satisfied(config, ready):

@@ -36,6 +36,7 @@ from p2pnode import (
 from p2pnode.config.config import PRESETS
 from p2pnode.monitoring.client import ask_async
 from p2pnode.node.first_model import UNTRAINED
+from p2pnode.node.plateau import PLATEAU_STEPS_MIN
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.status.node import TrainerState
 from p2pnode.storage.history import NEWEST
@@ -141,6 +142,39 @@ async def test_idle_node_follows_its_peer_and_a_late_node_catches_up(make: Make,
         assert accuracy(await b.weights(newer_than=version)) > 0.9
         assert b.status().steps > steps
         assert not alerts(a) | alerts(b)
+
+
+@pytest.mark.quality
+@MODES
+async def test_a_device_that_reboots_alone_trains_only_for_news_or_with_a_peer(
+    make: Make, mode: str
+) -> None:
+    async with make("a", sensor_task, mode=mode) as a, make("b", sensor_task, mode=mode) as b:
+        await b.join(a.addresses[0])
+        for seed, node in enumerate((a, b)):
+            feed(node, 200, seed=seed)
+        for node in (a, b):
+            await until(lambda node=node: node.status().steps >= PLATEAU_STEPS_MIN, "a burst")
+            await until_state(node, TrainerState.IDLE)
+
+    async def read_samples(node: Node, count: int, seed: int) -> None:
+        feed(node, count, seed=seed)
+        intake = node._parts.intake
+        await until(lambda: intake._evaluated == (intake.writer.added, steps), "an evaluation")
+
+    async with make("a", sensor_task, mode=mode) as a:
+        steps = a.status().steps
+        for seed in range(2, 5):
+            await read_samples(a, 100, seed)
+            assert (a.status().trainer.state, a.status().steps) == (TrainerState.IDLE, steps)
+        assert accuracy(await a.weights()) > 0.9
+
+        async with make("b", sensor_task, mode=mode) as b:
+            await b.join(a.addresses[0])
+            await until(lambda: min(a.status().steps, b.status().steps) > steps + 50, "a burst")
+        await until(lambda: a._parts.intake._isolation.holds, "the end of the training")
+        feed(a, 200, seed=5, is_flipped=True)
+        await until_accurate(a, is_flipped=True)
 
 
 @pytest.mark.quality
