@@ -1,6 +1,7 @@
 """Short runs in virtual time, on the digits that come with p2pnode.
 
-Most end before they converge, because a worse rule would otherwise catch up.
+Most end before they converge, because a worse rule would otherwise catch up. For that reason, they
+have no refit. Its random split also moves the loss by a tenth on a CPU that rounds differently.
 """
 
 from collections.abc import Callable
@@ -67,7 +68,7 @@ def _autoencoder(shard: Shard) -> Task:
 
 
 def _scripts(seed: int, **workload: object) -> Record:
-    figures = Launch(Workload(title="", **workload), seed).run()
+    figures = Launch(Workload(title="", config={"sparse.refit": False}, **workload), seed).run()
     kept = ("loss", "sent_mb", "seconds", "files", "models")
     return {
         "accuracy": figures["worst_file"],
@@ -123,7 +124,7 @@ RUNS: dict[str, Callable[[int], Record]] = {
         recipe=replace(SHORT, optimizer=partial(SGD, lr=0.1, momentum=0.9)),
         sites=partial(IID, sizes=[1000] * 4),
     ),
-    "autoencoder": partial(_daemons, task=_autoencoder, alpha=0.0, steps=SHORT_PLAN),
+    "autoencoder": partial(_daemons, task=_autoencoder, alpha=0.0, steps=SHORT_PLAN, refit=False),
     "transformer": partial(
         _scripts,
         recipe=replace(
