@@ -115,11 +115,12 @@ def test_the_next_epoch_continues_from_the_local_weights_unless_they_were_change
         join_for_epochs(site)
         train_on(site, site.swarm.epoch(loader_of(site)))
         edit(site.swarm.model)
-        edited = site.weights
+        first_layer = next(site.swarm.model.parameters())  # The last may have been refit.
+        edited = first_layer.detach().clone()
         with raises(ErrorCode.MISPLACED_CALL, "step"):
             site.swarm.step()
         next(iter(site.swarm.epoch(loader_of(site))))
-        assert torch.equal(site.weights, edited) == (edit is prune_one_weight)
+        assert torch.equal(first_layer, edited) == (edit is prune_one_weight)
         site.swarm.close()
 
     at_once(partial(script, ann), partial(script, bob))
