@@ -35,6 +35,8 @@ SAMPLES = {"ann": 320, "bob": 112}
 BATCH_SIZE = 16
 EPOCHS_MAX = 30
 GAIN_MIN = 0.02  # A smaller decrease of the loss counts as a plateau.
+# A refit would be the best model at once, and its forward passes would count as evaluations.
+CONFIG = ALONE | {"sparse.refit": False}
 
 
 def make_data(member: str, *, seed: int) -> tuple[Tensor, Tensor]:
@@ -83,7 +85,7 @@ def fit_lightning(
     net = Net()
     stopping = lightning.callbacks.EarlyStopping("val_loss", min_delta=GAIN_MIN, patience=3)
     best = lightning.callbacks.ModelCheckpoint(directory / "best", monitor="val_loss")
-    ours = SwarmCallback(min_members=2, data_dir=directory / "node", config=ALONE)
+    ours = SwarmCallback(min_members=2, data_dir=directory / "node", config=CONFIG)
     trainer = lightning_trainer(
         max_epochs=EPOCHS_MAX,
         max_steps=max_steps,
@@ -144,7 +146,7 @@ def fit_transformers(
         load_best_model_at_end=True,
     )
     net = Net()
-    ours = SwarmCallback(min_members=2, data_dir=directory / "node", config=ALONE)
+    ours = SwarmCallback(min_members=2, data_dir=directory / "node", config=CONFIG)
     stopping = Stopping(early_stopping_patience=3, early_stopping_threshold=GAIN_MIN)
     if is_impatient:  # It stops after the second epoch, although the loss is falling.
         stopping = Stopping(early_stopping_patience=1, early_stopping_threshold=100.0)
@@ -242,7 +244,7 @@ def fit_without_a_monitor(directory: Path, *, variant: str) -> dict[str, Any]:
         callbacks=[
             *callbacks,
             last,
-            SwarmCallback(min_members=2, data_dir=directory / "node", config=ALONE),
+            SwarmCallback(min_members=2, data_dir=directory / "node", config=CONFIG),
         ],
         **settings,
     )
@@ -286,7 +288,7 @@ def keep_best_in_lightning(directory: Path, data: tuple[Tensor, Tensor], **setti
     from p2pnode.integrations.lightning import SwarmCallback
 
     best = ModelCheckpoint(directory / "best", monitor="val_loss", save_top_k=-1)
-    ours = SwarmCallback(run="main", min_members=2, data_dir=directory / "node", config=ALONE)
+    ours = SwarmCallback(run="main", min_members=2, data_dir=directory / "node", config=CONFIG)
     rows = TensorDataset(*data)
     trainer = lightning_trainer(callbacks=[best, ours], **settings)
     trainer.fit(lightning_classifier()(), DataLoader(rows), DataLoader(rows, BATCH_SIZE))
@@ -310,7 +312,7 @@ def keep_best_in_transformers(directory: Path, data: tuple[Tensor, Tensor], **se
         load_best_model_at_end=True,
         **settings,
     )
-    ours = SwarmCallback(run="main", min_members=2, data_dir=directory / "node", config=ALONE)
+    ours = SwarmCallback(run="main", min_members=2, data_dir=directory / "node", config=CONFIG)
     rows = as_rows(*data)
     net = Classifier()
     trainer = Trainer(net, arguments, train_dataset=rows, eval_dataset=rows, callbacks=[ours])
