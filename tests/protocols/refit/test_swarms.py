@@ -198,11 +198,11 @@ def test_a_members_bad_layer_is_not_served(layer):
     for number in range(3):
         swarm.post(number, ev.Pause(True))
     swarm.run_until(lambda: all(status.settled for status in swarm.statuses()), 60)
-    liar = ledger_mode(swarm[1].core).refit
+    signer = ledger_mode(swarm[1].core).refit
     body = ResultBody(
-        liar._context.identity.peer, 1000, liar._model, RefitReport(RefitOutcome.KEPT), layer
+        signer._context.identity.peer, 1000, signer._model, RefitReport(RefitOutcome.KEPT), layer
     )
-    result = Result.sign(body, liar._context)
+    result = Result.sign(body, signer._context)
     swarm.inject(1, 0, ResultNotice(body.model, True, body.number, result.id, False))
     swarm.inject(1, 0, FitPiece(result.id, Payload.RESULT, 0, 0, result.data), delay_s=0.001)
     swarm.run(5)
