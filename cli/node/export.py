@@ -19,14 +19,9 @@ from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning, wit
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.notices import printable
 from p2pnode.paths import exists, is_file
-from p2pnode.storage.directory import (
-    ADAPTER_FILE,
-    BUDGET_FILE,
-    RUNS,
-    suggest_start,
-    unusable_directory,
-)
+from p2pnode.storage.directory import ADAPTER_FILE, BUDGET_FILE, RUNS, unusable_directory
 from p2pnode.storage.durable import replacing
+from p2pnode.storage.last_start import suggest_start
 from p2pnode.storage.safetensors import check_seal, checksum_tensors, read_header, rename
 
 if TYPE_CHECKING:

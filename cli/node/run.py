@@ -31,7 +31,6 @@ from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.ipc.processes import JOIN_VARIABLE
-from p2pnode.node.persistence.last_start import save_start_settings, warn_of_dropped_settings
 from p2pnode.node.reporting.log_handler import StderrHandler, log_to_stderr
 from p2pnode.signals import PARENT_SIGNAL, STOP_SIGNALS, ignore
 from p2pnode.status.alerts import AlertCode
@@ -40,6 +39,7 @@ from p2pnode.status.node import NodeStatus
 from p2pnode.status.reach import invitation_reach, inviter_warning, widest_reach
 from p2pnode.storage.directory import peer_id, prepare_directory
 from p2pnode.storage.durable import FILE_MODE
+from p2pnode.storage.last_start import save_start_settings, warn_of_dropped_settings
 from p2pnode.storage.lock import InUseError
 
 if TYPE_CHECKING:

@@ -101,12 +101,14 @@ def default_data_dir(environ: Mapping[str, str] = os.environ) -> Path:
         ) from None
 
 
-def command(subcommand: str, directory: Path) -> str:
+def command(subcommand: str, directory: Path, *flags: str) -> str:
     """Return a backquoted command line for the node in `directory`, for use in messages."""
+    location = ["--data-dir", str(directory)]
     with suppress(ConfigError):
         if directory == default_data_dir():
-            return f"`p2pnode {subcommand}`"
-    return f"`p2pnode {subcommand} --data-dir {shlex.quote(str(directory))}`"
+            location = []
+    words = ["p2pnode", subcommand, *map(shlex.quote, [*location, *flags])]
+    return f"`{' '.join(words)}`"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,13 +9,13 @@ from glob import glob
 from pathlib import Path
 from typing import Any
 
-from p2pnode.config.config import command
 from p2pnode.errors import ControlError, ErrorCode, NotRunning, with_hints
 from p2pnode.paths import exists
 from p2pnode.status.node import NodeStatus
 from p2pnode.status.serialization import from_json
-from p2pnode.storage.directory import KEY_FILE, SOCKET_FILE, socket_address, suggest_start
+from p2pnode.storage.directory import KEY_FILE, SOCKET_FILE, socket_address
 from p2pnode.storage.durable import is_full
+from p2pnode.storage.last_start import restart_command, suggest_start
 from p2pnode.storage.lock import lock_holder, unreleased_elsewhere
 
 RESPONSE_BYTES_MAX = 24 << 20  # A large status is under 100 KiB.
@@ -80,7 +80,7 @@ def _explain_no_answer(directory: Path) -> str:
         return with_hints(
             f"the node in {directory} was last started as {holder}",
             "run this command there, or, if it was killed, start it with "
-            f"{command('run', directory)}",
+            f"{restart_command(directory)}",
         )
     # `train` keeps its node within the model's directory. The tutorial uses NAME-node.
     guesses = [directory / "node", *map(Path, sorted(glob("*/node") + glob("*node")))]

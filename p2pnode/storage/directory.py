@@ -7,13 +7,11 @@ import contextlib
 import logging
 import os
 import secrets
-import shlex
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from p2pnode.config.config import command
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.paths import exists
@@ -68,17 +66,6 @@ SOCKET_PATH_BYTES_MAX = 103  # The BSDs' sun_path without its terminator. Linux 
 def loop_directories(directory: Path) -> list[Path]:
     """Return the data directories of the training loops below the default `directory`."""
     return sorted(key.parent for key in directory.glob(f"{LOOPS}/*/{KEY_FILE}"))
-
-
-def suggest_start(directory: Path) -> list[str]:
-    """Return the hints for a command that finds no node in `directory`."""
-    if exists(directory / LOG_FILE):
-        return ["start its script, because a training loop's node runs only beside that"]
-    hints = [f"start one with {command('run', directory)}"]
-    if loops := loop_directories(directory):
-        options = ", ".join(f"`--data-dir {shlex.quote(str(loop))}`" for loop in loops)
-        hints.append(f"for the node of a training loop, pass {options}")
-    return [*hints, "if you have just started it, try again in a few seconds"]
 
 
 def prepare_directory(directory: Path, *, warn: Callable[[str], None] = log.warning) -> None:

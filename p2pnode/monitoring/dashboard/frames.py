@@ -14,12 +14,12 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pnode.config.config import command
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.dashboard.buffer import without_none
 from p2pnode.status.alerts import Severity
 from p2pnode.status.node import SHORT_ID_LENGTH, MemberStatus, NodeState, NodeStatus
 from p2pnode.status.serialization import to_json
+from p2pnode.storage.last_start import restart_command
 
 MAX_NODES = 1000  # A member reports a few hundred others at most.
 MAX_ALERTS_PER_NODE = 2
@@ -178,7 +178,7 @@ def _alerts(statuses: Mapping[Path, NodeStatus | None]) -> list[dict[str, Any]]:
                 "code": ErrorCode.NOT_RUNNING,
                 "severity": Severity.ERROR,
                 "message": message,
-                "hints": [f"start it with {command('run', directory)}"],
+                "hints": [f"start it with {restart_command(directory)}"],
             }
         )
     return sorted(alerts, key=lambda alert: -Severity(alert["severity"]).log_level)

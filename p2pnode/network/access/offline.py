@@ -23,7 +23,7 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.membership.roster_sync import RosterSync
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.storage.directory import suggest_start
+from p2pnode.storage.last_start import suggest_start
 from p2pnode.storage.store import Store
 
 ADDRESSES_NOTE = "addresses"  # The store's key for this node's last known addresses.

@@ -17,12 +17,12 @@ from p2pnode.ipc.codec import decode_named, describe_failure, encode_frame
 from p2pnode.node.daemon import run_until_stopped
 from p2pnode.node.for_loop.loop_node import LoopNode
 from p2pnode.node.node import Node
-from p2pnode.node.persistence.last_start import save_start_settings, warn_of_dropped_settings
 from p2pnode.node.report_log import adoption_log
 from p2pnode.node.reporting.log_handler import log_to_stderr
 from p2pnode.node.trainers.attached import LoopChannel
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.signals import ignore_job_signals
+from p2pnode.storage.last_start import save_start_settings, warn_of_dropped_settings
 
 log = logging.getLogger(__name__)
 

@@ -19,8 +19,8 @@ from p2pnode.ipc.calls import CALLS, CreateInvitation, ReadStatus, SaveCheckpoin
 from p2pnode.ipc.codec import LENGTH_BYTES, decode_frame, decode_named, encode_frame
 from p2pnode.loop.link.node_process import NodeProcess, load_settings
 from p2pnode.monitoring.client import ask
-from p2pnode.node.persistence.last_start import read_last_start
 from p2pnode.storage.directory import LOG_FILE
+from p2pnode.storage.last_start import read_last_start
 from p2pnode.storage.lock import lock_holder
 from tests.p2pnode.loop.joining import replace_node_program, spawn
 from tests.support.errors import raises
