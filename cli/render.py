@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, TextIO
 
-from p2pnode.config.units import format_size
+from p2pnode.config.units import format_duration, format_size
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -179,11 +179,4 @@ def counted(value: int, noun: str) -> str:
 
 def duration(seconds: float | None) -> str:
     """Format seconds: 3725 is `1 h 2 min`."""
-    if seconds is None:
-        return UNKNOWN
-    minutes, remainder = divmod(int(seconds), 60)
-    hours, minutes = divmod(minutes, 60)
-    days, hours = divmod(hours, 24)
-    parts = [(days, "d"), (hours, "h"), (minutes, "min"), (remainder, "s")]
-    shown = [f"{amount} {unit}" for amount, unit in parts if amount][:2]
-    return " ".join(shown) or "0 s"
+    return UNKNOWN if seconds is None else format_duration(seconds)

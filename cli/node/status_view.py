@@ -11,7 +11,6 @@ from p2pnode.config.config import command
 from p2pnode.monitoring.metric_text import describe_metrics
 from p2pnode.notices import printable
 from p2pnode.protocols.aggregation.status import AggregationStatus
-from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
 from p2pnode.protocols.rounds.planned.status import Contribution
@@ -25,11 +24,10 @@ from p2pnode.status.node import (
     MemberStatus,
     NodeState,
     NodeStatus,
-    PrivacyState,
-    TrainerState,
     describe_visitors,
 )
 from p2pnode.status.refit import describe_refit
+from p2pnode.status.training import TrainingState, derive_member_state, derive_training
 
 if TYPE_CHECKING:
     from p2pnode.storage.runs import Run
@@ -47,7 +45,6 @@ METRIC_NAMES = {
     "mae": "MAE",
 }
 DIGEST_DIGITS = 16
-STALLED_S = 60.0  # Training that completes no round for this long is not called running.
 MEMBER_COLUMNS = ("member", "progress", "training loss", "stride", "shared model", "reported")
 RUN_COLUMNS = ("run", "state", "trained", "directory", "steps", "saved")
 PEER_COLUMNS = (
@@ -73,13 +70,6 @@ _ADDRESS_REACH = {
     Reach.VPN: "these addresses work only in the VPN or local network",
     Reach.PUBLIC_NETWORK: "other networks need `public_network` to reach these addresses",
     Reach.INTERNET: "these addresses work from the internet, unless a firewall blocks them",
-}
-_TRAINER_STATES = {
-    TrainerState.FAILING: "failing",
-    TrainerState.IDLE: "idle, because the loss has stopped falling",
-    TrainerState.FINISHED: "finished",
-    TrainerState.EVALUATING: "only evaluating",
-    TrainerState.NO_SAMPLES: "waiting for samples",
 }
 
 Row = tuple[str, str]  # A label and its text.
@@ -148,38 +138,12 @@ def _aligned(rows: Sequence[Row]) -> list[str]:
 
 
 def _format_training(status: NodeStatus) -> str:
-    text = f"{_format_activity(status)}; {counted(status.steps, 'step')} of its own"
+    text = f"{derive_training(status)}; {counted(status.steps, 'step')} of its own"
     if status.mode:
         text += f" in {status.mode} mode"
     if status.train_loss is not None:
         text += f", training loss {number(status.train_loss)}"
     return text
-
-
-def _format_activity(status: NodeStatus) -> str:
-    if status.state is not NodeState.RUNNING:
-        return status.state
-    if status.paused:
-        return "not publishing" if status.is_custom_loop else "paused"
-    if status.active and status.active.idle:
-        return f"{'offline' if status.is_custom_loop else 'idle'} until {status.active.until}"
-    if status.trainer.state in _TRAINER_STATES:
-        return _TRAINER_STATES[status.trainer.state]
-    if status.privacy and status.privacy.state is PrivacyState.SPENT:
-        return "finished, because the privacy budget is spent"
-    if status.holdup:
-        return status.holdup.message
-    activity = status.members[0].activity if status.members else None
-    if activity is Activity.EVALUATING:
-        return _TRAINER_STATES[TrainerState.EVALUATING]
-    if status.is_custom_loop and activity is Activity.FINISHED:
-        return "finished"
-    if part := status.participation:
-        return f"{part.activity} in round {count(part.round)}"
-    if status.steps:
-        is_stalled = status.stepped_s is not None and status.stepped_s > STALLED_S
-        return f"no round completed for {duration(status.stepped_s)}" if is_stalled else "running"
-    return f"waiting for {'other members, or ' if status.is_custom_loop else ''}the first step"
 
 
 def _format_model(status: NodeStatus) -> str:
@@ -562,7 +526,8 @@ def member_rows(status: NodeStatus) -> list[tuple[str, ...]]:
 
 
 def _format_report_age(member: MemberStatus) -> str:
-    return _ago(member.seconds_ago) + ("; absent" if member.is_absent else "")
+    state = derive_member_state(member)
+    return _ago(member.seconds_ago) + ("" if state is TrainingState.ONLINE else f"; {state}")
 
 
 def _format_stride(member: MemberStatus) -> str:

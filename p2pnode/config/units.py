@@ -1,4 +1,4 @@
-"""Parse and format sizes such as "200 kB", "1.5MB" and "2GiB".
+"""Parse and format sizes such as "200 kB", "1.5MB" and "2GiB", and format durations.
 
 Units are SI (kB = 1,000 bytes) or IEC (KiB = 1,024 bytes). A lowercase b is rejected, because it
 could mean bits.
@@ -54,3 +54,13 @@ def format_size(size: float) -> str:
             break
         size /= 1000
     return f"{size:.3g} {unit}" if size < 1000 else f"{size:,.0f} {unit}"
+
+
+def format_duration(seconds: float) -> str:
+    """Format seconds in the two largest units: 3725 is "1 h 2 min"."""
+    minutes, remainder = divmod(int(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    parts = [(days, "d"), (hours, "h"), (minutes, "min"), (remainder, "s")]
+    shown = [f"{amount} {unit}" for amount, unit in parts if amount][:2]
+    return " ".join(shown) or "0 s"
