@@ -133,13 +133,14 @@ class Simulation:
         try:
             for step in range(1, slices + 1):
                 self.world.run(scenario.seconds * step / slices)
+                if step == slices or self.swarm.has_run_ended:
+                    self._evaluate()  # Before `watch`, which must see the final scores.
                 if progress is not None:
                     progress(self.world.now)
                 if watch is not None:
                     watch(self)
                 if self.swarm.has_run_ended:
                     break
-            self._evaluate()
             return self._result()
         finally:
             gc.set_threshold(*thresholds)
