@@ -3,6 +3,7 @@
 The frames have the same format as those of real daemons. Capturing them doesn't change the trace.
 """
 
+import math
 from collections.abc import Iterator
 
 from p2pnode.protocols.core.status import CoreStatus
@@ -108,17 +109,18 @@ def _aggregates(peer: PeerId, status: CoreStatus) -> int | None:
 def _node_frame(
     simulation: Simulation, index: int, status: CoreStatus | None, side: int | None
 ) -> Document:
-    accuracy = simulation.accuracies.get(index)
+    accuracy = simulation.accuracies.get(index, math.nan)
     metric = simulation.learners.metric
     fields = {
         "id": str(index),
         "name": f"n{index}",
-        "value": None if accuracy is None else round(accuracy, 4),
+        "value": round(accuracy, 4) if math.isfinite(accuracy) else None,
         "metric": metric.name,
         "share": None if metric.percent else False,
         "side": side,
         "attacker": index in simulation.swarm.byzantine or None,
-        "down": "away" if status is None else None,
+        "state": "away" if status is None else None,
+        "down": status is None or None,
         "aggregates": _aggregates(simulation.nodes[index].peer, status) if status else None,
         "age": status.age or None if status else None,
         "steps": simulation.swarm.steps(simulation.nodes[index]) if status else None,

@@ -18,7 +18,7 @@ from p2pnode.cli.node import status_view
 from p2pnode.cli.options import AsJson, ConfigFile, DataDir, node_directory
 from p2pnode.cli.render import Document, ExitStatus, Screen, counted, table
 from p2pnode.config.config import check_peer, command
-from p2pnode.config.invitation import USES, date
+from p2pnode.config.invitation import USES, describe_terms
 from p2pnode.config.loading import load
 from p2pnode.errors import (
     ConfigError,
@@ -205,10 +205,9 @@ def invite(
     """
     seconds = None if expires is None else _parse_lifetime(expires)
     document = request({"do": "invite", "seconds": seconds, "uses": uses}, data_dir, config)
+    terms = describe_terms(expires=document["expires"], uses=document["uses"])
     message = (
-        "pass this to `p2pnode run --task TASK --join`, or to a script in P2PNODE_JOIN, until "
-        f"{date(document['expires'])}; it admits {counted(document['uses'], 'node')} in all, so "
-        "keep it secret"
+        f"pass this to `p2pnode run --task TASK --join`, or to a script in P2PNODE_JOIN, {terms}"
     )
     screen = Screen(as_json)
     screen.answer(document, document["invitation"], message)

@@ -213,6 +213,7 @@ def _run_with_dashboard(screen: Screen, arm: Arm, address: str) -> bool:
                 lambda simulation: replay.buffer.add_frame(frame(simulation)),
             )
         result = SimulationResult([(replace(arm, scenarios=[scenario]), [outcome])])
+        replay.finish(failures=result.failures, warnings=result.warnings)
         show_results(screen, result)
         screen.message("press Ctrl-C to stop the dashboard")
         with suppress(KeyboardInterrupt):

@@ -409,6 +409,12 @@ def date(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
+def describe_terms(*, expires: float, uses: int) -> str:
+    """Return the end of a sentence that says how long an invitation is valid, and for whom."""
+    nodes = "1 node" if uses == 1 else f"{uses:,} nodes"
+    return f"until {date(expires)}; it admits {nodes} in all, so keep it secret"
+
+
 def is_invitation(text: str) -> bool:
     """Return True if `text` is meant as an invitation, of any version, and not as a multiaddr."""
     return not text.startswith("/") and INVITATION_START.search(text) is not None

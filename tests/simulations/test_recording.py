@@ -1,13 +1,14 @@
 """Dashboard frames show a run's faults, and capturing them doesn't change the run."""
 
 import json
+import math
 from typing import Any
 
 import pytest
 
 from p2pnode.simulations.recording import describe_run, frame
 from p2pnode.simulations.scenarios.loading import build
-from p2pnode.simulations.simulation import SLICES, run
+from p2pnode.simulations.simulation import SLICES, Simulation, run
 
 LITTLE = {
     "name": "watched",
@@ -58,3 +59,11 @@ def test_frames_show_faults_without_changing_the_trace() -> None:
     assert sum("down" in node for node in last["nodes"]) == 2
     assert all(0 <= node["value"] <= 1 for node in last["nodes"])
     assert any(scene["merges"] for scene in scenes)
+
+
+@pytest.mark.slow
+def test_frame_omits_the_score_of_a_diverged_node() -> None:
+    simulation = Simulation(build(LITTLE))
+    simulation.world.run(8.0)  # All nodes have started.
+    simulation.accuracies |= {0: math.nan, 1: 0.5}
+    assert [node.get("value") for node in frame(simulation)["nodes"][:2]] == [None, 0.5]

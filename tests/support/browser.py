@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import itertools
+import json
 import shutil
 import tempfile
 from collections.abc import AsyncIterator
@@ -104,6 +105,15 @@ class Page:
         async with asyncio.timeout(COME_S):
             while not await self.run(script):  # noqa: ASYNC110 - the page says nothing by itself
                 await asyncio.sleep(0.1)
+
+    async def text(self, element_id: str) -> str:
+        """Return the text of an element."""
+        return str(await self.run(f"document.getElementById('{element_id}').textContent"))
+
+    async def until_text(self, element_id: str, part: str) -> None:
+        """Wait until the text of an element contains `part`."""
+        text = f"document.getElementById('{element_id}')?.textContent"
+        await self.until(f"{text}.includes({json.dumps(part)})")
 
     async def screenshot(self) -> bytes:
         """The whole page as PNG."""

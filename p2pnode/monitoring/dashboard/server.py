@@ -125,10 +125,12 @@ class DashboardServer:
         return self
 
     async def __aexit__(self, *error: object) -> None:
-        self._closed = True
-        self._refreshed.set()  # Lets the streams end cleanly.
         self._refresh_task.cancel()
         await asyncio.wait((self._refresh_task,))
+        if self._clients:  # A daemon's dashboard ends with it, and pages must learn how it ended.
+            await self._refresh()
+        self._closed = True
+        self._refreshed.set()  # Lets the streams end cleanly.
         await self._server.__aexit__(None, None, None)
 
     @web.middleware
@@ -184,21 +186,27 @@ class DashboardServer:
     async def _send_events(self, response: web.StreamResponse) -> None:
         cursor = 0
         sent_at = time.monotonic()
-        while not self._closed:
+        while True:
+            is_last = self._closed
             refreshed = self._refreshed
             cursor, text = self._source.buffer.read_since(cursor)
             if text or time.monotonic() - sent_at >= KEEPALIVE_INTERVAL_S:
                 sent_at = time.monotonic()
                 async with asyncio.timeout(WRITE_TIMEOUT_S):
                     await response.write(f"data: {text}\n\n".encode() if text else b":\n\n")
+            if is_last:
+                return
             await refreshed.wait()
+
+    async def _refresh(self) -> None:
+        try:
+            await self._source.refresh()
+        except Exception:  # Clients keep the previous frame until a refresh succeeds.
+            log.exception("the dashboard can't be refreshed")
 
     async def _refresh_periodically(self) -> None:
         while True:
-            try:
-                await self._source.refresh()
-            except Exception:  # Clients keep the previous frame until a refresh succeeds.
-                log.exception("the dashboard can't be refreshed")
+            await self._refresh()
             self._refreshed.set()
             self._refreshed = asyncio.Event()
             await asyncio.sleep(REFRESH_INTERVAL_S)

@@ -93,7 +93,7 @@ async def test_browser_shows_a_killed_member_as_absent(daemons: list[Daemon]) ->
         await page.open(server.url)
         await page.until("document.querySelector('#subtitle')?.textContent.startsWith('3 nodes')")
         await asyncio.to_thread(eve.end, signal.SIGKILL)
-        await page.until("document.querySelector('#subtitle').textContent.startsWith('2 nodes')")
+        await page.until("document.querySelector('#subtitle').textContent.includes('1 absent')")
         assert "eve" in await page.run("document.querySelector('#condition-text').textContent")
         assert "absent" in await page.run("document.querySelector('#rows .down').textContent")
         await page.until("document.querySelectorAll('#graph .links line').length === 1")

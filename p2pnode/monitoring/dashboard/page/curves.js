@@ -29,14 +29,16 @@ export class Curves {
     );
   }
 
-  // `series`: [{id, name, color, points}]; `until`: the moment of a simulation that is shown; `share`: the metric may be one.
+  // `series`: [{id, name, color, points}]; `share`: the metric may be one; `until`: the moment of a simulation that is shown, as a
+  // place on each axis. The lines end at that moment, but the axes keep the whole run's range.
   draw(series, { metric, against, share, chosen, until, origin }) {
     const [width, height] = measure(this.svg);
     if (!width) return;
     const few = series.length <= COLORS;
-    const lines = series.map((item) => ({ ...item, line: this.#line(item.points, metric, against, origin) }));
+    const shown = (points) => (until ? points.filter((point) => point.time <= until.time) : points);
+    const lines = series.map((item) => ({ ...item, line: this.#line(shown(item.points), metric, against, origin) }));
     const alones = few ? lines.map((item) => ({ ...item, line: this.#line(item.points, metric, against, origin, true) })) : [];
-    const all = [...lines, ...alones].flatMap((item) => item.line);
+    const all = [...series.flatMap((item) => this.#line(item.points, metric, against, origin)), ...alones.flatMap((item) => item.line)];
     const [xLow, xHigh] = limits(all.map(([x]) => x), 1);
     let [yLow, yHigh] = limits(all.map(([, y]) => y), 0.01);
     share &&= yHigh <= 1.01;
@@ -57,12 +59,13 @@ export class Curves {
         change(item, { d: path(line), class: `c${color ?? "x"}${id === chosen ? " chosen" : ""}` }));
     draw(alone, alones);
     draw(drawn, lines);
-    keep(means, few ? [] : [mean(lines.map((item) => item.line), xLow, xHigh)], () => "mean", () => element("path"), (item, line) =>
+    const xShown = Math.max(xLow, ...lines.map((item) => item.line.at(-1)?.[0] ?? xLow));
+    keep(means, few ? [] : [mean(lines.map((item) => item.line), xLow, xShown)], () => "mean", () => element("path"), (item, line) =>
       change(item, { d: path(line) }));
     const inside = this.#pointer != null && this.#pointer >= box.left && this.#pointer <= box.right;
     const pointed = inside ? xLow + ((this.#pointer - box.left) / (box.right - box.left)) * (xHigh - xLow) : null;
     this.reading = inside ? this.#read(lines, pointed, against, share) : "";
-    const moments = { until: against === "time" ? until : null, pointed };
+    const moments = { until: until && Math.max(xLow, Math.min(until[against], xHigh)), pointed };
     keep(moment, Object.keys(moments).filter((name) => moments[name] != null), (name) => name, () => element("line"), (item, name) =>
       change(item, { x1: x(moments[name]), x2: x(moments[name]), y1: box.top, y2: box.bottom, class: name }));
     this.#placeNames(named, { y, box });

@@ -1,7 +1,7 @@
 // Entry point. Each message updates the store, and the whole page is redrawn at most once per animation frame.
 
 import { keep, write } from "./drawing.js";
-import { count, duration, number, percent, size } from "./format.js";
+import { count, duration, number, percent, shortName, size } from "./format.js";
 import { Curves } from "./curves.js";
 import { drawEvaluation } from "./evaluation.js";
 import { Timeline } from "./timeline.js";
@@ -12,6 +12,11 @@ import { Scale } from "./scale.js";
 import { drawTable } from "./table.js";
 
 const EVENTS_SHOWN = 8;
+const SIMULATING = { alerts: [], summary: { severity: "info", message: "Simulating" } };
+const OUTDATED = {
+  alerts: [],
+  summary: { severity: "warning", message: "No connection to the dashboard, so this page is out of date", hints: ["check that its command still runs"] },
+};
 const $ = (id) => document.getElementById(id);
 const store = new Store();
 const graph = new Graph($("graph"), choose);
@@ -20,6 +25,8 @@ const scale = new Scale($("scale"));
 const timeline = new Timeline({ section: $("timeline"), slider: $("moment"), track: $("track"), clock: $("clock"), play: $("play") }, draw);
 let chosen = null;
 let waiting = false;
+let isLost = false;
+let pauseRequest = null;
 
 function choose(id) {
   chosen = chosen === id ? null : id;
@@ -33,13 +40,14 @@ function draw() {
 
 function drawNow() {
   waiting = false;
-  const frame = store.frames.at(timeline.at);
+  let frame = store.frames.at(timeline.at);
   if (!frame) return;
+  if (isLost && !store.isSimulation) frame = { ...frame, nodes: frame.nodes.map(withoutState) };
   document.body.classList.toggle("empty", !frame.nodes.length);
   if (!frame.nodes.some((node) => node.id === chosen)) chosen = null;
   timeline.draw(store.about, store.frames);
   drawHead(frame);
-  drawCondition(frame);
+  drawCondition(currentCondition(), frame.nodes.length > 1);
   drawReading(frame);
   graph.draw(frame, chosen);
   text("graph-note", frame.links.length > 1 ? (chosen ? "Select it again to see all links." : "Select a node to highlight its links.") : "");
@@ -49,6 +57,15 @@ function drawNow() {
   drawFacts(frame);
 }
 
+/** The alerts and the summary for the headline. Without a connection, only an end is still true. */
+function currentCondition() {
+  if (store.isSimulation) return store.verdict ?? (isLost ? OUTDATED : SIMULATING);
+  const frame = store.frames.at(-1);
+  const hasEnded = frame.nodes.length > 0 && frame.nodes.every((node) => node.down);
+  return isLost && !hasEnded ? OUTDATED : frame;
+}
+
+const withoutState = (node) => (node.down ? node : { ...node, state: "unknown", phrase: null });
 const own = (frame) => frame.nodes.filter((node) => node.own);
 const metricOf = (frame) => frame.nodes.find((node) => node.metric)?.metric ?? store.about.metric ?? "accuracy";
 const isShare = (frame) => !frame.nodes.some((node) => node.share === false);
@@ -62,34 +79,44 @@ function drawHead(frame) {
   const title = about.title ?? (swarms.join(", ") || "p2pnode");
   text("title", title);
   document.title = `${title} · p2pnode`;
-  const up = frame.nodes.filter((node) => !node.down).length;
+  const many = frame.nodes.length;
+  const byState = Map.groupBy(frame.nodes.filter((node) => node.state), (node) => node.state);
+  const states = [...byState].map(([state, nodes]) => `${count(nodes.length)} ${state}`).join(", ");
   const task = about.task ?? localNodes[0]?.task;
-  text("subtitle", [up && `${count(up)} ${up === 1 ? "node" : "nodes"}`, task && `learning ${task}`].filter(Boolean).join(" "));
-  $("actions").hidden = !localNodes.length || !token();
-  const selected = localNodes.find((node) => node.id === chosen);
-  const asked = selected ? [selected] : localNodes;
-  $("pause").dataset.do = asked.every((node) => node.paused) ? "resume" : "pause";
-  text("pause", `${$("pause").dataset.do === "resume" ? "Resume" : "Pause"}${selected ? ` ${selected.name}` : localNodes.length > 1 ? " all" : ""}`);
+  const members = many && `${count(many)} ${many === 1 ? "node" : "nodes"}${states && `: ${states}`}`;
+  text("subtitle", [members, task && `task ${task}`].filter(Boolean).join("; "));
+  $("actions").hidden = !localNodes.length || !token() || isLost;
+  drawPause(localNodes);
 }
 
-function drawCondition(frame) {
-  const found = frame.alerts ?? [];
+/** The button acts on the selected node if that runs on this machine, and otherwise on all that do. */
+function drawPause(localNodes) {
+  const selected = localNodes.find((node) => node.id === chosen);
+  const asked = selected ? [selected] : localNodes;
+  const isPaused = asked.every((node) => node.state === "paused");
+  const whom = asked.length === 1 ? shortName(asked[0].name) : `${asked.length} local nodes`;
+  pauseRequest = { do: isPaused ? "resume" : "pause", node: asked.length === 1 ? asked[0].id : undefined };
+  text("pause", `${isPaused ? "Resume" : "Pause"} ${whom}`);
+}
+
+function drawCondition({ alerts: found, summary }, namesNodes) {
   const first = found.find((alert) => alert.severity !== "info"); // A note is no headline.
   const others = found.filter((alert) => alert !== first);
-  $("condition").dataset.severity = first?.severity ?? "ok";
-  const who = (alert) => (frame.nodes.length > 1 && alert.node ? `${alert.node}: ` : "");
+  $("condition").dataset.severity = (first ?? summary).severity;
+  const who = (alert) => (namesNodes && alert.node ? `${alert.node}: ` : "");
   const code = (alert) => (alert.code ? ` [${alert.code}]` : "");
   const describe = (alert) => `${who(alert)}${alert.message}${code(alert)}`;
-  const fine = store.isSimulation ? "All checks pass" : frame.nodes.length ? "No problems" : "The nodes are starting";
   const more = first ? `and ${others.length} more` : `${others.length} ${others.length === 1 ? "note" : "notes"}`;
-  text("condition-text", `${first ? describe(first) : fine}${others.length ? ` (${more})` : ""}`);
+  text("condition-text", `${describe(first ?? summary)}${others.length ? ` (${more})` : ""}`);
   const key = (alert) => [describe(alert), ...(alert.hints ?? [])].join("\n");
-  keep($("hints"), first?.hints ?? [], (hint) => hint, () => document.createElement("p"), drawHint);
+  drawHints($("hints"), (first ?? summary).hints ?? []);
   keep($("alerts"), others, key, () => document.createElement("li"), (line, alert) => {
     if (line.hasChildNodes()) return;
     line.append(describe(alert), ...(alert.hints ?? []).map((hint) => drawHint(document.createElement("p"), hint)));
   });
 }
+
+const drawHints = (parent, hints) => keep(parent, hints, (hint) => hint, () => document.createElement("p"), drawHint);
 
 /** Fill an empty paragraph with a hint. One click selects a command in it, which is between backticks. */
 function drawHint(paragraph, hint) {
@@ -126,7 +153,7 @@ function drawCurves(frame) {
   const origin = store.isSimulation ? 0 : Math.min(...series.map((item) => item.points[0].time));
   curves.draw(series, {
     metric, chosen, origin, against: $("against").value, share: isShare(frame) && metric === metricOf(frame) && !metric.endsWith("loss"),
-    until: store.isSimulation && timeline.at >= 0 ? frame.time : null,
+    until: store.isSimulation && timeline.at >= 0 ? store.placeOf(frame) : null,
   });
   const alone = series.length <= 6 && series.some((item) => item.points.some((point) => point.alone?.[metric] != null));
   text("curves-note", curves.reading ? curves.reading : alone ? "Dashed: training alone." : series.length > 6 ? "The thick line is the mean." : "");
@@ -181,17 +208,16 @@ function showConnection(state, message) {
   text("line", message);
 }
 
-$("pause").addEventListener("click", () => {
-  const node = own(store.frames.at(-1)).find((item) => item.id === chosen)?.id;
-  act({ do: $("pause").dataset.do, node }, () => showConnection("live", "Request sent"));
-});
+$("pause").addEventListener("click", () => act(pauseRequest, () => showConnection("live", "Request sent")));
 $("invite").addEventListener("click", () =>
-  act({ do: "invite" }, ({ invitation }) => {
+  act({ do: "invite" }, ({ invitation, terms, warning, hints }) => {
     const task = store.frames.at(-1).nodes.find((node) => node.task)?.task;
     const isDaemon = Boolean(task);
     const flag = isDaemon && task !== "digits" ? ` --task '${task.replaceAll("'", "'\\''")}'` : "";
     $("invitation-text").value = isDaemon ? `p2pnode run${flag} --join ${invitation}` : `invitation="${invitation}"`;
-    text("invitation-use", isDaemon ? "Run this on the other machine." : "Pass it to p2pnode.join on the other machine.");
+    text("invitation-use", `${isDaemon ? "Run this" : "Pass this to p2pnode.join"} on the other machine, ${terms}.`);
+    text("invitation-warning", warning && `Warning: ${warning}`);
+    drawHints($("invitation-hints"), hints);
     $("invitation").showModal();
   }),
 );
@@ -206,4 +232,8 @@ listen((message) => {
   const merges = store.take(message);
   draw();
   for (const { id, from } of merges) graph.pulse(id, from ?? []);
-}, showConnection);
+}, (state, message) => {
+  isLost = state === "lost";
+  showConnection(state, message);
+  draw();
+});

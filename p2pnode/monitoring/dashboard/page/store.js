@@ -11,6 +11,7 @@ export class Store {
   frames = [];
   series = new Map(); // by node: points in the order of time
   events = []; // merges and refusals, the newest first
+  verdict = null; // the alerts and the summary of a simulation that has ended
   names = new Map();
   moved = new Map();
   measured = []; // names of what can be shown as a curve
@@ -18,7 +19,7 @@ export class Store {
   // Takes a message from `StreamBuffer.read_since`. Returns the merges in it that should be animated.
   take({ about, frames, rows }) {
     if (about) {
-      Object.assign(this, { about, frames: [], series: new Map(), moved: new Map(), events: [], measured: [] });
+      Object.assign(this, { about, frames: [], series: new Map(), moved: new Map(), events: [], measured: [], verdict: null });
     }
     for (const row of rows) this.#row(row);
     for (const frame of frames) this.#frame(frame);
@@ -31,6 +32,13 @@ export class Store {
 
   name(id) {
     return this.names.get(id) ?? id.slice(-8);
+  }
+
+  // Where a simulation's frame is on each axis of the curves: at the mean of the nodes that are up.
+  placeOf(frame) {
+    const points = frame.nodes.filter((node) => !node.down).map((node) => this.#seen(frame, node));
+    const mean = (axis) => points.reduce((sum, point) => sum + (point[axis] ?? 0), 0) / (points.length || 1);
+    return { time: frame.time, steps: mean("steps"), bytes: mean("bytes") };
   }
 
   #frame(frame) {
@@ -62,6 +70,8 @@ export class Store {
     } else if (row.event === "merge" || row.event === "refused") {
       this.events.unshift(row);
       this.events.length = Math.min(this.events.length, EVENTS_MAX);
+    } else if (row.event === "verdict") {
+      this.verdict = row;
     }
   }
 

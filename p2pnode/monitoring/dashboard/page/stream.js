@@ -2,6 +2,7 @@
 // receives fewer frames.
 
 const AGAIN_MS = 2000;
+const SILENCE_MS = 40_000; // The server sends something every 15 s, but a dead tunnel or machine closes no connection.
 
 export const token = () => decodeURIComponent(location.hash.slice(1));
 
@@ -9,23 +10,29 @@ const headers = () => (token() ? { Authorization: `Bearer ${token()}` } : {});
 
 export async function listen(onMessage, onConnection) {
   for (;;) {
+    const request = new AbortController();
+    const patiently = (promise) => {
+      const timer = setTimeout(() => request.abort(), SILENCE_MS);
+      return promise.finally(() => clearTimeout(timer));
+    };
     try {
-      const answer = await fetch("/stream", { headers: headers(), cache: "no-store" });
+      const answer = await patiently(fetch("/stream", { headers: headers(), cache: "no-store", signal: request.signal }));
       if (!answer.ok) throw new Error((await answer.json()).error);
       onConnection("live", "Live");
-      await read(answer.body.pipeThrough(new TextDecoderStream()).getReader(), onMessage);
-      onConnection("lost", "The page has ended; what it last showed stays");
+      const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+      await read(() => patiently(reader.read()), onMessage);
+      onConnection("lost", "The dashboard has ended");
     } catch (error) {
-      onConnection("lost", error instanceof TypeError ? "No answer; trying again" : error.message);
+      onConnection("lost", error instanceof TypeError || request.signal.aborted ? "No answer; trying again" : error.message);
     }
     await new Promise((resolve) => setTimeout(resolve, AGAIN_MS));
   }
 }
 
-async function read(reader, onMessage) {
+async function read(next, onMessage) {
   let rest = "";
   for (;;) {
-    const { value, done } = await reader.read();
+    const { value, done } = await next();
     if (done) return;
     const events = (rest + value).split("\n\n");
     rest = events.pop();

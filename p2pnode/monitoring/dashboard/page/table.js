@@ -22,15 +22,12 @@ const COLUMNS = [
   ["Traffic", (node) => size(node.links.bytes), (node) => node.links.bytes],
   ["Privacy", (node) => node.privacy ?? UNKNOWN, (node) => node.privacy],
   ["Version", (node) => node.version ?? UNKNOWN, (node, first) => node.version !== first.version],
-  ["State", (node) => state(node), (node) => ![UNKNOWN, "running"].includes(state(node))],
+  ["State", state, (node) => node.state],
 ];
 
-function state(node) {
-  if (node.down) return node.down;
-  if (node.paused) return "paused";
-  if (node.state && node.state !== "running") return node.state;
-  if (node.ago != null) return `reported ${duration(node.ago)} ago`;
-  return node.own ? "running" : UNKNOWN;
+function state({ state, phrase, ago }) {
+  if (state === "online" && ago != null) return `reported ${duration(ago)} ago`;
+  return phrase ?? state ?? UNKNOWN;
 }
 
 // A node's link to `chosen`, or all of its links if no node is chosen.

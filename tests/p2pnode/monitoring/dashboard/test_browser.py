@@ -184,6 +184,26 @@ async def test_timeline_shows_a_partition(page: Page) -> None:
         await read_everywhere(page)
 
 
+@pytest.mark.parametrize("axis", ["time", "steps", "bytes"])
+async def test_curves_follow_the_slider(page: Page, axis: str) -> None:
+    replay = SimulationReplay({"kind": "simulation", "seconds": 4})
+    for time in (1, 2, 3, 4):
+        node = {"id": "0", "name": "n0", "value": time / 10, "steps": time**2}
+        replay.buffer.add_frame({"time": time, "bytes": time**3, "nodes": [node], "links": []})
+    curve = "document.querySelector('#curves .lines path').getAttribute('d').slice(1, -2)"
+    async with DashboardServer(replay, DashboardAddress("127.0.0.1", 0)) as dashboard:
+        await page.open(dashboard.url)
+        await page.until_text("curves", "40.0")
+        await page.run(f"document.getElementById('against').value = '{axis}'")
+        await page.run("document.getElementById('moment').value = 1")
+        await page.run("document.getElementById('moment').dispatchEvent(new Event('input'))")
+        await page.until_text("clock", "2\u202fs of")
+        _, end = (await page.run(curve)).split("L")
+        assert "20.0" in await page.run("document.querySelector('#curves .names').textContent")
+        marker = await page.run("document.querySelector('#curves .until').x1.baseVal.value")
+        assert marker == pytest.approx(float(end.split()[0]), abs=0.1)
+
+
 async def test_shows_an_alert_with_its_hints_and_code(page: Page, tmp_path: Path) -> None:
     status = NodeStatus(
         state=NodeState.RUNNING,

@@ -8,17 +8,19 @@ from typing import Any
 
 import pytest
 
-from p2pnode.errors import ErrorCode
+from p2pnode.errors import ErrorCode, with_hints
 from p2pnode.monitoring.dashboard.buffer import MAX_EVENTS
-from p2pnode.monitoring.dashboard.frames import build_frame
-from p2pnode.monitoring.dashboard.local_nodes import LocalNodes, find_directories
+from p2pnode.monitoring.dashboard.frames import Down, build_frame
+from p2pnode.monitoring.dashboard.local_nodes import MAX_MISSED_POLLS, LocalNodes, find_directories
 from p2pnode.node.control import control_server
 from p2pnode.status.alert_rules import derive_alerts
 from p2pnode.status.alerts import AlertCode
 from p2pnode.status.node import NodeStatus
 from p2pnode.status.serialization import from_json, to_json
+from p2pnode.status.training import TrainingState
 from p2pnode.storage.directory import KEY_FILE
 from p2pnode.storage.history import append
+from p2pnode.storage.runs import mark_finished, read_run
 from tests.support.errors import raises
 from tests.support.runs import add_run
 
@@ -121,15 +123,21 @@ def test_lists_errors_before_warnings() -> None:
     failing = status(
         CAROL, "carol", trainer={"state": "failing", "failure": "no memory"}, data_cap=cap
     )
-    alerts = build_frame({Path("/x/alice"): None, Path("b"): capped, Path("c"): failing})["alerts"]
+    down = Down(state=TrainingState.STOPPED, reason=with_hints("no node runs", "start one"))
+    alerts = build_frame({Path("/x/alice"): down, Path("b"): capped, Path("c"): failing})["alerts"]
     assert [(alert["node"], alert["severity"], alert["code"]) for alert in alerts] == [
         ("alice", "error", ErrorCode.NOT_RUNNING),
         ("carol", "error", AlertCode.TRAINER_FAILING),
         ("bob", "warning", AlertCode.DATA_CAP_REACHED),
         ("carol", "warning", AlertCode.DATA_CAP_REACHED),
     ]
-    assert "p2pnode run --data-dir /x/alice" in alerts[0]["hints"][0]
+    assert alerts[0]["hints"] == ("start one",)
     assert "no memory" in alerts[1]["message"]
+
+
+async def next_frame(nodes: LocalNodes) -> Any:
+    await nodes.refresh()
+    return json.loads(nodes.buffer.read_since(0)[1])["frames"][-1]
 
 
 @pytest.fixture
@@ -215,7 +223,7 @@ async def test_polls_sockets_reads_histories_and_forwards_actions(
             await nodes.handle_action({"do": "pause", "node": CAROL})
     await nodes.refresh()
     (ended,) = json.loads(nodes.buffer.read_since(0)[1])["frames"]
-    assert [(node["name"], node["value"], node["down"]) for node in ended["nodes"]] == [
+    assert [(node["name"], node["value"], node["state"]) for node in ended["nodes"]] == [
         ("alice", 0.5, "stopped"),
         ("bob", 0.6, "stopped"),
     ]
@@ -237,6 +245,38 @@ async def test_clients_start_over_when_a_node_enters_another_run(tmp_path: Path)
         assert json.loads(nodes.buffer.read_since(0)[1])["rows"] == [row]
     await nodes.refresh()
     assert '"about"' not in nodes.buffer.read_since(cursor)[1]
+
+
+@pytest.mark.realtime
+async def test_stopped_node_is_an_error_unless_its_run_is_finished(tmp_path: Path) -> None:
+    run_directory = add_run(tmp_path, "trial")
+    evaluation = {"time": 1.0, "event": "test", "id": ALICE, "metrics": {"accuracy": 0.5}}
+    exchange = {"time": 2.0, "event": "exchange", "id": ALICE, "bytes_sent": 700}
+    append(run_directory, [evaluation, exchange])
+    nodes = LocalNodes([tmp_path])
+    frame = await next_frame(nodes)
+    [node] = frame["nodes"]
+    assert (node["state"], node["value"], node["bytes_sent"]) == ("stopped", 0.5, 700)
+    assert [alert["code"] for alert in frame["alerts"]] == [ErrorCode.NOT_RUNNING]
+
+    mark_finished(read_run(run_directory), steps=10, final_members=())
+    frame = await next_frame(nodes)
+    assert frame["nodes"] == [node | {"state": "finished"}]
+    assert (frame["alerts"], frame["summary"]["severity"]) == ([], "ok")
+
+
+@pytest.mark.realtime
+async def test_node_that_gives_no_status_is_unresponsive(tmp_path: Path) -> None:
+    async def answer(request: dict[str, Any]) -> dict[str, Any]:
+        return {"state": "of another version"}
+
+    append(tmp_path, [{"time": 1.0, "event": "start", "id": ALICE}])
+    nodes = LocalNodes([tmp_path])
+    async with control_server(tmp_path, answer):
+        frames = [await next_frame(nodes) for _ in range(MAX_MISSED_POLLS + 1)]
+    assert frames[0]["summary"]["severity"] != "ok"
+    assert [node["state"] for node in frames[-1]["nodes"]] == ["unresponsive"]
+    assert [alert["code"] for alert in frames[-1]["alerts"]] == [ErrorCode.REQUEST_FAILED]
 
 
 def test_directories_inside_a_directory_are_found(directories: list[Path], tmp_path: Path) -> None:
