@@ -46,7 +46,8 @@ class PooledEvaluation:
     Attributes:
         members: The number of members that are included.
         count: Their number of samples.
-        class_count: The samples behind `f1` and `auc`, which lack each member's rare classes.
+        class_count: The samples whose classes the members have disclosed. A member withholds its
+            rare classes, and `metrics` then has neither `f1` nor `auc`.
         metrics: As in `MemberEvaluation`.
         is_exact: True if all of these members have evaluated identical weights. Otherwise the
             metrics mix recent versions of the shared model.
@@ -76,8 +77,8 @@ class SwarmEvaluation:
         """True if the pooled metrics describe one model, on all samples of all these members."""
         if (pooled := self.pooled) is None:
             return False
-        lacks_classes = 0 < pooled.class_count < pooled.count
-        return pooled.is_exact and pooled.members == len(self.members) and not lacks_classes
+        has_all_members = pooled.members == len(self.members)
+        return pooled.is_exact and has_all_members and not _lacks_classes(pooled)
 
     @property
     def caveat(self) -> str:
@@ -87,7 +88,10 @@ class SwarmEvaluation:
         parts = ["one model" if pooled.is_exact else "mixes recent versions of the model"]
         if left_out := len(self.members) - pooled.members:
             parts.append(f"without {left_out} whose model is much older or newer")
-        if 0 < pooled.class_count < pooled.count:
-            names = "F1 and AUC" if "auc" in pooled.metrics else "F1"
-            parts.append(f"{names} of {pooled.class_count:,} samples, without rare classes")
+        if _lacks_classes(pooled):
+            parts.append("no F1 or AUC, because a member has too few samples of a class")
         return "; ".join(parts)
+
+
+def _lacks_classes(pooled: PooledEvaluation) -> bool:
+    return 0 < pooled.class_count < pooled.count and "f1" not in pooled.metrics

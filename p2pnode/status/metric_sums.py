@@ -4,7 +4,8 @@ The mean of the members' F1, AUC or RMSE is not the value for their pooled data.
 therefore reduces its predictions to sums, which add up by name. This module doesn't import torch,
 because a node computes the metrics too.
 
-Samples of a class with fewer than `min_count` labels count only for the loss and the accuracy.
+Samples of a class with fewer than `min_count` labels count only for the loss and the accuracy. F1
+and AUC are then left out, because their values on the other samples can be far from the true ones.
 Scores are averaged in groups of at least `min_count` before they enter a histogram. The counts of
 predictions and hits per class are exact, and can be below `min_count`.
 """
@@ -25,6 +26,7 @@ MetricSums = dict[str, list[float]]
 
 CLASS_SAMPLES_MIN = 5  # The usual threshold for the cells of a published table.
 CLASSES_MAX = 200  # With more classes, the sums for F1 would be most of a node's traffic.
+CLASS_METRICS = ("f1", "auc")  # Computed from sums per class.
 SCORE_BINS = 64
 # Bins are equally wide in asinh(logit), which resolves both uncertain and confident models.
 LOGIT_MAX = 27.0
@@ -149,22 +151,32 @@ def compute_metrics(sums: Mapping[str, Sequence[float]]) -> dict[str, float]:
 
     Returns:
         Any of `loss`, `accuracy`, `f1`, `auc`, `rmse` and `mae`. F1 is that of class 1 for two
-        classes, and otherwise the mean over the classes that occur. AUC needs two classes.
+        classes, and otherwise the mean over the classes that occur. AUC needs two classes. Both
+        need the sums of all samples.
     """
     squared_error = _mean(sums, "squared_error")
+    has_all_scores = _covers_all(sums, "negative_scores", "positive_scores")
     metrics = {
         "loss": _mean(sums, "loss"),
         "accuracy": _fraction(_mean(sums, "correct")),
-        "f1": _fraction(_f1(sums)),
-        "auc": _fraction(_auc(sums)),
+        "f1": _fraction(_f1(sums)) if _covers_all(sums, "labeled") else math.nan,
+        "auc": _fraction(_auc(sums)) if has_all_scores else math.nan,
         "rmse": math.sqrt(squared_error) if squared_error >= 0 else math.nan,
         "mae": _mean(sums, "absolute_error"),
     }
     return {name: value for name, value in metrics.items() if math.isfinite(value)}
 
 
+def pool_metrics(records: Sequence[Mapping[str, Sequence[float]]]) -> dict[str, float]:
+    """Return the metrics of several members' samples together; see `compute_metrics`."""
+    metrics = compute_metrics(add_sums(records))
+    if all("labeled" in record for record in records):
+        return metrics
+    return {name: value for name, value in metrics.items() if name not in CLASS_METRICS}
+
+
 def class_samples(sums: Mapping[str, Sequence[float]]) -> int:
-    """Return the number of samples behind F1 and AUC, which lack each member's rare classes."""
+    """Return the number of samples in the sums per class, which lack each member's rare classes."""
     total = sum(sums.get("labeled", ()))
     return round(total) if 0 < total < math.inf else 0
 
@@ -224,6 +236,12 @@ def _fraction(value: float) -> float:
 def _mean(sums: Mapping[str, Sequence[float]], name: str) -> float:
     pair = sums.get(name, ())
     return pair[0] / pair[1] if len(pair) == 2 and pair[1] > 0 else math.nan
+
+
+def _covers_all(sums: Mapping[str, Sequence[float]], *names: str) -> bool:
+    """Return True if these counts add up to the number of labeled samples."""
+    total = sum(sum(sums.get(name, ())) for name in names)
+    return list(sums.get("correct", ()))[1:] == [total]
 
 
 def _f1(sums: Mapping[str, Sequence[float]]) -> float:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from p2pnode.protocols.api.events import Activity
 from p2pnode.status.evaluation import MemberEvaluation, PooledEvaluation, SwarmEvaluation
-from p2pnode.status.metric_sums import add_sums, class_samples, compute_metrics
+from p2pnode.status.metric_sums import add_sums, class_samples, compute_metrics, pool_metrics
 
 # Two training positions are close if their ratio is at least this.
 POSITION_RATIO_MIN = 2 / 3
@@ -71,12 +71,12 @@ def _is_close(record: EvaluationRecord, position: int) -> bool:
 
 
 def _add_up(records: Sequence[EvaluationRecord]) -> PooledEvaluation:
-    totals = add_sums([record.sums for record in records])
+    sums = [record.sums for record in records]
     models = {record.model for record in records}
     return PooledEvaluation(
         members=len(records),
         count=sum(record.count for record in records),
-        class_count=class_samples(totals),
-        metrics=compute_metrics(totals),
+        class_count=class_samples(add_sums(sums)),
+        metrics=pool_metrics(sums),
         is_exact=len(records) == 1 or (len(models) == 1 and "" not in models),
     )

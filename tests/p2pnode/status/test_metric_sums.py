@@ -10,11 +10,13 @@ import torch
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.status.metric_sums import (
     CLASS_SAMPLES_MIN,
+    MetricSums,
     Predictions,
     add_sums,
     class_samples,
     compute_metrics,
     loss_sums,
+    pool_metrics,
 )
 
 SITE_ENDS = [100, 190, 260]
@@ -27,7 +29,7 @@ def reference() -> Any:
 
 def pool(outputs: Any, targets: Any) -> dict[str, float]:
     sites = zip(np.split(outputs, SITE_ENDS), np.split(targets, SITE_ENDS), strict=True)
-    return compute_metrics(add_sums([Predictions.of(*site).sums() for site in sites]))
+    return pool_metrics([Predictions.of(*site).sums() for site in sites])
 
 
 @pytest.mark.long
@@ -92,7 +94,29 @@ def test_rare_classes_count_only_for_the_accuracy() -> None:
     assert set(Predictions.of(np.zeros(10), targets).sums()) == {"correct"}
     sums = Predictions.of(np.zeros((10, 3)), targets).sums()
     assert class_samples(sums) == 9
-    assert compute_metrics(sums)["accuracy"] == 0.9
+    assert compute_metrics(sums) == {"accuracy": 0.9}
+
+
+@pytest.mark.parametrize(
+    ("classes", "labels"),
+    [(2, [40, 3]), (3, [40, 40, 2]), (4, [40, 40, 2, 0]), (4, [1, 1, 1, 1])],
+    ids=["binary", "one rare class", "two rare classes", "only rare classes"],
+)
+def test_no_f1_or_auc_is_pooled_from_a_part_of_the_samples(classes: int, labels: list[int]) -> None:
+    def site(counts: list[int]) -> MetricSums:
+        targets = np.repeat(np.arange(classes), counts)
+        return Predictions.of(np.eye(classes)[targets], targets).sums()
+
+    whole = site([20] * classes)
+    assert pool_metrics([whole, whole])["f1"] == 1
+    assert pool_metrics([whole, site(labels)]) == {"accuracy": 1}
+    assert pool_metrics([whole, loss_sums(1.0, 10)]).keys().isdisjoint({"f1", "auc"})
+
+
+def test_no_auc_is_pooled_without_the_scores_of_one_site() -> None:
+    targets = np.repeat([0, 1], 5)
+    sites = [Predictions.of(scale * (targets - 0.5), targets).sums() for scale in (1, math.inf)]
+    assert pool_metrics(sites) == {"accuracy": 1, "f1": 1}
 
 
 def test_impossible_sums_give_no_metric() -> None:
