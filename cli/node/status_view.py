@@ -257,12 +257,17 @@ def evaluation_lines(evaluation: SwarmEvaluation) -> list[str]:
         return [count(samples), *values]
 
     rows = [
-        [member.name, *figures(member.count, member.metrics), _evaluation_note(member)]
+        [
+            member.name,
+            *figures(member.count, member.metrics),
+            duration(member.age_s),
+            _evaluation_note(member),
+        ]
         for member in members[:MAX_EVALUATIONS_SHOWN]
     ]
     if pooled is not None:
-        rows.append(["pooled", *figures(pooled.count, pooled.metrics), ""])
-    lines = plain(["evaluation", "samples", *map(METRIC_NAMES.__getitem__, names), ""], rows)
+        rows.append(["pooled", *figures(pooled.count, pooled.metrics), "", ""])
+    lines = plain(["evaluation", "samples", *map(METRIC_NAMES.__getitem__, names), "age", ""], rows)
     lines.append(f"  {'pooled: ' if pooled else ''}{evaluation.caveat}")
     if len(members) > MAX_EVALUATIONS_SHOWN:
         lines.append(f"  --json lists all {len(members)} members")
@@ -270,6 +275,8 @@ def evaluation_lines(evaluation: SwarmEvaluation) -> list[str]:
 
 
 def _evaluation_note(member: MemberEvaluation) -> str:
+    if member.is_absent:
+        return "absent" if member.is_pooled else "absent; not pooled"
     if not member.is_pooled:
         return "not pooled"
     return "evaluates only" if member.evaluates_only else ""

@@ -22,7 +22,10 @@ class MemberEvaluation:
         metrics: Any of `loss`, `accuracy`, `f1`, `auc`, `rmse` and `mae`.
         model: A digest of the evaluated weights, or empty if the model is sharded.
         position: How far training had come: the ledger's entries, or the age of a whole model.
-        is_pooled: False if that is too far from the model that this node has evaluated.
+        age_s: Seconds since the member first reported this result. Repeating it doesn't renew it.
+        is_absent: True if the member has stopped or can't be reached, and has not ended the run.
+        is_pooled: False if the result is not current: the member is absent, or its position is too
+            far from this node's. It counts anyway if a current result has the same `model`.
         has_plateaued: True if the member is a device or a daemon whose loss has stopped falling.
         evaluates_only: True if the member never trains.
     """
@@ -34,6 +37,8 @@ class MemberEvaluation:
     metrics: Mapping[str, float]
     model: str
     position: int
+    age_s: float = 0.0
+    is_absent: bool = False
     is_pooled: bool = True
     has_plateaued: bool = False
     evaluates_only: bool = False
@@ -66,7 +71,7 @@ class SwarmEvaluation:
 
     Attributes:
         members: This node first, and then by name.
-        pooled: The metrics over all members, or None if no member has evaluated a recent model.
+        pooled: The metrics over all members, or None if no member has a current result.
     """
 
     members: tuple[MemberEvaluation, ...] = ()
@@ -84,10 +89,13 @@ class SwarmEvaluation:
     def caveat(self) -> str:
         """Which models and samples the pooled metrics describe. Show it wherever they are shown."""
         if (pooled := self.pooled) is None:
-            return "nothing is pooled, because no member has evaluated a recent model"
+            return "nothing is pooled, because no member has a current score"
         parts = ["one model" if pooled.is_exact else "mixes recent versions of the model"]
-        if left_out := len(self.members) - pooled.members:
-            parts.append(f"without {left_out} whose model is much older or newer")
+        left_out = [member for member in self.members if not member.is_pooled]
+        if absent := sum(member.is_absent for member in left_out):
+            parts.append(f"without {absent} that {'is' if absent == 1 else 'are'} absent")
+        if distant := len(left_out) - absent:
+            parts.append(f"without {distant} whose model is much older or newer")
         if _lacks_classes(pooled):
             parts.append("no F1 or AUC, because a member has too few samples of a class")
         return "; ".join(parts)

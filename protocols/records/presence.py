@@ -109,6 +109,7 @@ PRESENCE = RecordType(
     lifetime_s=lambda presence: presence.lasts_s,
 )
 _FLOAT = struct.Struct(">f")
+_NO_EVALUATION = (None, -math.inf)
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +129,7 @@ class MemberReport:
 
     Attributes:
         since: When the member made the report.
+        evaluated_at: When it made the first report with this `evaluation` that has arrived here.
         absent_at: From when it counts as absent. Infinite unless it is suspected or has left.
     """
 
@@ -144,6 +146,7 @@ class MemberReport:
     links: tuple[PeerId, ...]
     since: float
     evaluation: Statistics | None = None
+    evaluated_at: float = -math.inf
     absent_at: float = math.inf
     has_left: bool = False
 
@@ -169,7 +172,8 @@ class PresenceMode(RecordStore[Presence]):
         self._links: dict[PeerId, Link] = {}  # Those that were active, until they are gone.
         self._link_lost_at = context.now
         self._suspected_at: dict[Suspicion, float] = {}  # Only those that are not refuted.
-        self._evaluations: dict[PeerId, Statistics] = {}  # Decoded once, for the status.
+        # Decoded once, for the status, and with their `evaluated_at`.
+        self._evaluations: dict[PeerId, tuple[Statistics, float]] = {}
         self._report_at = math.inf
         self._is_suspected = False
         self._refuted_at = -math.inf
@@ -270,11 +274,14 @@ class PresenceMode(RecordStore[Presence]):
         return True
 
     def on_received(self, record: Presence, turn: Turn) -> None:
-        self._evaluations.pop(record.author, None)
+        known, evaluated_at = self._evaluations.pop(record.author, _NO_EVALUATION)
         if record.author == self._me:  # Continue above its number.
             self.publish(self._next_presence(), turn.now)
         elif record.evaluation:
-            self._evaluations[record.author] = Statistics.decode(record.evaluation)
+            evaluation = Statistics.decode(record.evaluation)
+            if evaluation != known:
+                evaluated_at = self.table[record.author][record.slot].since
+            self._evaluations[record.author] = evaluation, evaluated_at
         self._update_suspicions(turn.now)
 
     def discard(self, author: PeerId, slot: bytes) -> None:
@@ -335,6 +342,7 @@ class PresenceMode(RecordStore[Presence]):
         presence = stored.record
         links = presence.links
         tags = [links[offset : offset + TAG_BYTES] for offset in range(0, len(links), TAG_BYTES)]
+        evaluation, evaluated_at = self._evaluations.get(author, _NO_EVALUATION)
         return MemberReport(
             peer=presence.author,
             name=presence.name,
@@ -348,7 +356,8 @@ class PresenceMode(RecordStore[Presence]):
             version=presence.version,
             links=tuple(peers_by_tag[tag] for tag in tags if tag in peers_by_tag),
             since=stored.since,
-            evaluation=self._evaluations.get(author),
+            evaluation=evaluation,
+            evaluated_at=evaluated_at,
             absent_at=self._absent_at(presence),
             has_left=presence.has_left,
         )

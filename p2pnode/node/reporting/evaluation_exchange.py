@@ -1,6 +1,7 @@
 """Publish a node's evaluations, and pool those of all members."""
 
 import logging
+import time
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -27,9 +28,12 @@ def _training_position(core: CoreStatus) -> int:
 
 
 def read_evaluation(
-    core: CoreStatus, local_id: str, local: EvaluationRecord | None
+    core: CoreStatus, local_id: str, local: EvaluationRecord | None, now: float
 ) -> SwarmEvaluation:
     """Pool this node's evaluation with those in the other members' reports."""
+    members = members_of(core)
+    # These leave once the run is over, and the model no longer changes.
+    have_ended = {member.id for member in members if member.has_same_ledger}
     records = [
         EvaluationRecord(
             id=peer_text(report.peer),
@@ -38,15 +42,17 @@ def read_evaluation(
             position=report.evaluation.position,
             count=report.evaluation.count,
             sums=report.evaluation.to_dict(),
+            evaluated_at=report.evaluated_at,
+            is_absent=report.absent_at <= now and peer_text(report.peer) not in have_ended,
         )
         for report in reports_of(core)
         if report.evaluation is not None
     ]
     if local is not None:
         records.append(local)
-    activities = {member.id: member.activity for member in members_of(core)}
+    activities = {member.id: member.activity for member in members}
     records = [replace(each, activity=activities.get(each.id, each.activity)) for each in records]
-    return pool(records, local_id=local_id, position=_training_position(core))
+    return pool(records, local_id=local_id, position=_training_position(core), now=now)
 
 
 class EvaluationExchange:
@@ -75,7 +81,7 @@ class EvaluationExchange:
 
     def read(self) -> SwarmEvaluation:
         """Return the evaluations of all members."""
-        return read_evaluation(self._snapshot(), self._id, self._local)
+        return read_evaluation(self._snapshot(), self._id, self._local, time.monotonic())
 
     def on_evaluated(self, age: int) -> None:
         """Record and publish the evaluation that has just ended, of a model of this age."""
@@ -100,6 +106,7 @@ class EvaluationExchange:
             position=_training_position(self._snapshot()),
             count=result.samples,
             sums=dict(result.sums),
+            evaluated_at=time.monotonic(),
         )
 
     def _disclosed_sums(self) -> bytes:

@@ -1,7 +1,7 @@
 """Turn the members' records of evaluation sums into a `SwarmEvaluation`.
 
-Records are pooled only if their models are close to the one that this node has evaluated, so that a
-member that left early doesn't affect the figures forever.
+A record is *current* if its member is not absent, and its model is close to the one that this node
+has evaluated. Only current records are pooled, and those of exactly the same weights.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,7 +17,10 @@ POSITION_RATIO_MIN = 2 / 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EvaluationRecord:
-    """One member's statistics over `count` validation samples. See `MemberEvaluation`."""
+    """One member's statistics over `count` validation samples. See `MemberEvaluation`.
+
+    `evaluated_at` is on the node's monotonic clock.
+    """
 
     id: str
     name: str
@@ -25,25 +28,30 @@ class EvaluationRecord:
     position: int
     count: int
     sums: Mapping[str, Sequence[float]]
+    evaluated_at: float
     activity: Activity = Activity.TRAINING
+    is_absent: bool = False
 
 
-def pool(records: Sequence[EvaluationRecord], *, local_id: str, position: int) -> SwarmEvaluation:
+def pool(
+    records: Sequence[EvaluationRecord], *, local_id: str, position: int, now: float
+) -> SwarmEvaluation:
     """Compute each member's metrics, and the pooled metrics.
 
     Args:
         records: At most one record per member.
         local_id: This node's peer id.
         position: This node's position in training. It is used if the node has no record.
+        now: The monotonic time.
     """
     records = sorted(records, key=lambda record: (record.id != local_id, record.name, record.id))
     if records and records[0].id == local_id:
         position = records[0].position
-    close_models = {record.model for record in records if _is_close(record, position)} - {""}
+    current_models = {record.model for record in records if _is_current(record, position)} - {""}
     included = {
         record.id: record
         for record in records
-        if _is_close(record, position) or record.model in close_models
+        if _is_current(record, position) or record.model in current_models
     }
     members = tuple(
         MemberEvaluation(
@@ -54,6 +62,8 @@ def pool(records: Sequence[EvaluationRecord], *, local_id: str, position: int) -
             metrics=compute_metrics(record.sums),
             model=record.model,
             position=record.position,
+            age_s=round(max(0.0, now - record.evaluated_at), 1),
+            is_absent=record.is_absent,
             is_pooled=record.id in included,
             has_plateaued=record.activity is Activity.SATISFIED,
             evaluates_only=record.activity is Activity.EVALUATING,
@@ -65,7 +75,9 @@ def pool(records: Sequence[EvaluationRecord], *, local_id: str, position: int) -
     return SwarmEvaluation(members=members, pooled=_add_up(pooled) if pooled else None)
 
 
-def _is_close(record: EvaluationRecord, position: int) -> bool:
+def _is_current(record: EvaluationRecord, position: int) -> bool:
+    if record.is_absent:
+        return False  # The model may have forgotten its data since.
     smaller, larger = sorted((record.position, position))
     return smaller >= POSITION_RATIO_MIN * larger
 

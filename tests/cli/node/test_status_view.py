@@ -12,6 +12,7 @@ from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.status.alert_rules import derive_alerts
 from p2pnode.status.alerts import AlertCode
+from p2pnode.status.evaluation import MemberEvaluation, SwarmEvaluation
 from p2pnode.status.network import AccessState
 from p2pnode.status.node import MemberStatus, NodeState, NodeStatus
 from p2pnode.status.serialization import from_json
@@ -442,3 +443,11 @@ def test_counts_dropped_rounds_only_if_there_are_any() -> None:
     lines = shown(document(strides={"dropped_rounds": 2, "dropped_steps": 60}))
     assert any(line.startswith("dropped") and "2 rounds (60 steps)" in line for line in lines)
     assert not any(line.startswith("dropped") for line in shown(document()))
+
+
+def test_a_score_has_its_age_and_an_absent_member_is_marked() -> None:
+    bob = MemberEvaluation(id="b", name="bob", count=9, metrics={"loss": 1.0}, model="", position=1)
+    absent = replace(bob, age_s=42.0, is_absent=True, is_pooled=False)
+    heading, row, _ = status_view.evaluation_lines(SwarmEvaluation(members=(absent,)))
+    assert "age" in heading
+    assert re.search(r"42 s +absent", row)
