@@ -138,6 +138,18 @@ class ProgressSettings:
     keeps_pace: bool = True
 
 
+def _number_after_update(number: int, record: ProgressRecord) -> int:
+    """Return the number for a record of a member that has published an update since its start.
+
+    Without a plan, a member may train before it meets a peer. Its numbers therefore grow with its
+    steps, so that an earlier start's record with more steps is returned instead of replaced.
+    """
+    if record.plan:
+        return number if number >= FIRST_NUMBER_MAX else number + FIRST_NUMBER_MAX
+    lowest = int(FIRST_NUMBER_MAX * math.log2(2 + record.steps))
+    return number if number >= lowest else lowest + number % RESTART_GAP_MAX
+
+
 class _Allowance:
     """Spaces a member's records, so that all members together keep to `per_s`."""
 
@@ -194,6 +206,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._attendance = Attendance(min_members, settings.patience_s)
         self._ending_since = math.inf  # When the creator's end of an open-ended run has arrived.
         self._trained_steps = 0  # Of the latest round, which can overtake `LoopAdvanced`.
+        self._first_steps = self._own.steps  # Those of its checkpoint.
+        self._forgotten_steps = 0  # Of earlier starts in an open-ended run, beyond that checkpoint.
         self._late_steps = 0  # Of a script that goes on after its node has stopped training.
         self._phase = Phase.TRAINING
         self._final_ledger = b""  # If it has been frozen before this start.
@@ -272,6 +286,15 @@ class ProgressMode(RecordStore[ProgressRecord]):
             waives_newcomers=own.waives_newcomers or earlier.waives_newcomers,
             ends_run=own.ends_run or earlier.ends_run,
         )
+        # A plan's steps are repeated, and a script continues at the steps that it has published.
+        counts_on = own.is_daemon and not (own.plan or self._final_ledger)
+        if counts_on:
+            self._forgotten_steps = max(self._forgotten_steps, earlier.steps - self._first_steps)
+
+    @property
+    def _stated(self) -> ProgressRecord:
+        """This member's record, with the steps of all its starts."""
+        return replace(self._own, steps=min(STEPS_MAX, self._own.steps + self._forgotten_steps))
 
     def save(self, state: SavedState, now: float) -> SavedState:
         others = (slots[b""] for author, slots in self.table.items() if author != self._me)
@@ -283,7 +306,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         if not (self._has_end or witnesses):
             return state
         saved = SavedProgress(
-            records=(self._own, *self._attendance.records) if self._has_end else (),
+            records=(self._stated, *self._attendance.records) if self._has_end else (),
             results=tuple(self._collective.log.past),
             witnesses=witnesses,
         )
@@ -799,12 +822,14 @@ class ProgressMode(RecordStore[ProgressRecord]):
             number = min(previous[0].number + 1 + gap, VERSION_MAX)
         else:
             number = int(self._context.randomness.random() * FIRST_NUMBER_MAX)
-        if self._has_published and number < FIRST_NUMBER_MAX:
-            number += FIRST_NUMBER_MAX
         own = self._own
+        stated = self._stated
+        if self._has_published:
+            number = _number_after_update(number, stated)
         neighbors = tuple(sorted(map(tag_of, self._context.active)))[:NEIGHBORS_MAX]
         copy_ms = min(COPY_MS_MAX, math.ceil(1000 * self._model.copy_s))
-        self.publish(replace(own, number=number, neighbors=neighbors, copy_ms=copy_ms), turn.now)
+        record = replace(stated, number=number, neighbors=neighbors, copy_ms=copy_ms)
+        self.publish(record, turn.now)
         members = 1 + len(self._attendance.members)
         if self._collective.is_urgent(own, self._published):
             size = sum(len(call.values) for call in own.call)
@@ -848,7 +873,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         )
 
     def _describe_members(self) -> tuple[MemberProgress, ...]:
-        records = [self._own, *self._received_records, *self._attendance.records]
+        records = [self._stated, *self._received_records, *self._attendance.records]
         latest = {record.author: record for record in records}
         return tuple(self._describe_member(latest[author]) for author in sorted(latest))
 
@@ -881,7 +906,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     def _steps_that_count(self, record: ProgressRecord, *, is_given_up: bool) -> int:
         is_lost = is_given_up or record.author in self._attendance.banned
-        if is_lost and record.is_stepping:
+        if is_lost and record.is_stepping and self._settings.has_ledger:
             return record.published_steps  # Its later steps will never arrive.
         return max(record.published_steps, record.steps)
 

@@ -132,6 +132,41 @@ def test_a_member_that_has_left_is_training_again_after_a_restart() -> None:
     assert progress_of(1, swarm[0].core) == training
 
 
+def steps_of(author: int, core: Core) -> int:
+    member = progress_of(author, core)
+    return member.counted_steps if member else 0
+
+
+@pytest.mark.parametrize("alone_s", [0, 3])
+@pytest.mark.parametrize("saved_steps", [0, 100])
+def test_the_steps_from_before_a_crash_still_count(saved_steps: int, alone_s: int) -> None:
+    swarm = fake_swarm(2, modes=(GossipSettings(), ProgressSettings(has_ledger=False)))
+    swarm.run_until(lambda: steps_of(1, swarm[0].core) >= 400)
+    for sequence in (1000, 2000):
+        reported = steps_of(1, swarm[0].core)
+        swarm.partition([0], [1])
+        swarm.start(1, steps=saved_steps, sequence=sequence)
+        swarm.run(alone_s)
+        swarm.heal()
+        swarm.run(10)
+        swarm.post(1, ev.Leave())
+        swarm.run(0.1)
+        taken = swarm[1].core.status(swarm.now).steps - saved_steps
+        assert taken > 0
+        assert steps_of(1, swarm[0].core) == steps_of(1, swarm[1].core) == reported + taken
+
+
+def test_a_lost_member_keeps_its_steps_of_a_plan_without_a_ledger() -> None:
+    settings = ProgressSettings(plan=PLAN, patience_s=20, has_ledger=False, keeps_pace=False)
+    bench = Bench(modes=(GossipSettings(), settings))
+    bench.befriend(1)
+    bench.say(1, message(2, plan=PLAN, steps=300))
+    bench.wait(30)
+    member = progress_of(2, bench.core)
+    assert member is not None
+    assert (member.is_absent, member.counted_steps) == (True, 300)
+
+
 def test_an_outdated_peer_does_not_make_a_restarted_node_reuse_a_number(bench: Bench) -> None:
     """Number 8 would never replace the last record of the earlier run, which other peers have."""
     bench.say(1, message(0, number=7))
