@@ -294,7 +294,7 @@ def resume(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson 
 
 
 def proceed(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
-    """Go on without the members that a planned run is waiting for.
+    """Go on without the members that a planned run or `p2pnode finish` is waiting for.
 
     They are not banned, and take part again when they return. The decision holds for all members
     if those are silent, or if the swarm's creator makes it. The model may forget their data.
@@ -333,8 +333,9 @@ def finish(
     """End an open-ended run for all members.
 
     Only the swarm's creator can do this. Daemons then exit, and `p2pnode export` writes the model,
-    which is the same for all, or in models mode nearly so. Waits until this node has it. A member
-    that is offline gets the end from any member that it meets later.
+    which is the same for all, or in models mode nearly so. Waits until this node has it, and names
+    any member that delays the end. A member that is offline gets the end from any member that it
+    meets later.
     """
     from p2pnode.notices import printable
     from p2pnode.protocols.wire.quoting import list_names
@@ -344,6 +345,7 @@ def finish(
     answer = _ask_when_ready(directory, {"do": "finish", "force": force})
     try:
         shown = 0
+        explained = None
         while not answer["finished"]:
             if failure := answer.get("storage_failure"):
                 raise DiskError(
@@ -353,11 +355,17 @@ def finish(
             if (left := answer.get("merges_left", 0)) not in (0, shown) and not as_json:
                 shown = left
                 typer.echo(f"merging: at most {counted(left, 'merge')} left", err=True)
+            holdup = answer.get("holdup")
+            # The message changes every second, because it has a duration.
+            if holdup and holdup["hints"] and holdup["hints"] != explained:
+                explained = holdup["hints"]
+                typer.echo(with_hints(holdup["message"], *explained), err=True)
             time.sleep(RETRY_INTERVAL_S)
             answer = _ask_when_ready(directory, {"do": "finish", "force": True})
     except NotRunning, ControlError:  # A daemon exits at the end.
         if read_runs(directory)[-1].end is not RunEnd.FINAL:
             raise
+        answer.pop("holdup", None)
     ending = f"; {answer['agreement']}" if "agreement" in answer else " with one model"
     message = f"the run has ended{ending}"
     if answer["absent"]:

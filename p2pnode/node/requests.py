@@ -104,6 +104,8 @@ async def handle_request(
             status = node.status()
             absent = [each.name for each in status.members if each.is_absent or each.has_left]
             answer: dict[str, Any] = {"finished": is_finished, "absent": absent}
+            if status.holdup is not None and not is_finished:
+                answer["holdup"] = to_json(status.holdup)
             for alert in status.alerts:
                 if alert.code is AlertCode.STORAGE_FAILING and not is_finished:
                     answer["storage_failure"] = alert.message

@@ -1,4 +1,7 @@
-"""Explain whom a member of a planned run is waiting for, and how a person can end the wait."""
+"""Explain whom a member is waiting for, and how a person can end the wait.
+
+Members wait for each other in a planned run, and at the end of an open-ended run.
+"""
 
 import math
 from collections.abc import Sequence
@@ -31,14 +34,14 @@ class HoldupCause(StrEnum):
     RESTARTING = auto()  # It keeps restarting.
     TOO_FEW = auto()  # Members of the quorum have never come.
     CATCHING_UP = auto()  # It repeats steps, or has missed some.
-    BUSY = auto()  # Its script takes no steps.
+    BUSY = auto()  # Its script takes no steps, or it is slow to end an open-ended run.
     IN_TRANSIT = auto()  # Its update is on a slow link.
     SLOWER = auto()  # It is behind, and advances.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Holdup:
-    """What keeps a member of a planned run from going on.
+    """What keeps a member from going on, or from ending its run.
 
     Attributes:
         cause: The most serious cause.
@@ -110,7 +113,7 @@ def _find_cause(member: MemberProgress, progress: SwarmProgress, now: float) -> 
         return HoldupCause.RESTARTING
     if wait.is_in_transit:
         return HoldupCause.IN_TRANSIT
-    if member.is_stepping and now - wait.stepped_at >= BUSY_S:
+    if (member.is_stepping or progress.is_ending) and now - wait.stepped_at >= BUSY_S:
         return HoldupCause.BUSY
     is_catching_up = member.is_stepping and member.steps < wait.first_step
     return HoldupCause.CATCHING_UP if is_catching_up else HoldupCause.SLOWER
@@ -139,12 +142,14 @@ def _describe(member: MemberProgress, cause: HoldupCause, now: float) -> str:
             return f"is catching up from step {member.steps:,} to step {wait.first_step:,}"
         case HoldupCause.IN_TRANSIT:
             return f"has an update in transit, at {step}"
-        case HoldupCause.BUSY:
+        case HoldupCause.BUSY if member.is_stepping:
             return f"has taken no step for {format_duration(now - wait.stepped_at)}, at {step}"
-    return f"is at {step}" if member.is_stepping else "lacks the last updates"
+    return f"is at {step}" if member.is_stepping else "lacks the final model"
 
 
 def _may_have_ended(silent: Sequence[MemberProgress], progress: SwarmProgress) -> bool:
+    if progress.ends_run:
+        return False  # Nobody else has a final model for the member that ends the run.
     has_finished = any(not member.is_stepping for member in silent)
     reaches_nobody = not progress.online and not any(_wait_of(each).is_heard for each in silent)
     return has_finished or reaches_nobody

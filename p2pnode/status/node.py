@@ -380,7 +380,7 @@ class NodeStatus(NodeReport):
     visitors: tuple[VisitorStatus, ...] = ()  # Members that were just seen outside of this run.
     drift: Drift = Drift.NONE  # Whether the members' data differ, and what is done about that.
     progress: tuple[Contribution, ...] = ()  # The members that train in a planned run.
-    holdup: Holdup | None = None  # What this member of a planned run is waiting for.
+    holdup: Holdup | None = None  # For whom it waits, in a planned run or at the end of any run.
     absent_members: tuple[AbsentMember, ...] = ()  # Members whose data the model is forgetting.
     refused_members: tuple[RefusedMember, ...] = ()  # Their setup is unlike the run's.
     harmful: tuple[str, ...] = ()  # Peers whose models repeatedly cause refused merges.

@@ -32,7 +32,7 @@ class SwarmProgress:
         ledger: The state of this member's ledger, or None if it has none.
         refused: The ids of the members whose setup was refused.
         was_refused: True if this member's was, at its last start.
-        quorum: See `ProgressStatus`, also for `present`.
+        quorum: See `ProgressStatus`, also for `present`, `is_ending` and `ends_run`.
         is_paused: True if the user has paused the node, or it is outside its active hours.
     """
 
@@ -46,6 +46,8 @@ class SwarmProgress:
     absent_at: dict[str, float] = field(default_factory=dict)
     quorum: int = 0
     present: int = 0
+    is_ending: bool = False
+    ends_run: bool = False
 
 
 def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) -> SwarmProgress:
@@ -68,6 +70,8 @@ def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) 
         was_refused=setups.was_refused,
         quorum=planned.quorum if planned else 0,
         present=planned.present if planned else 0,
+        is_ending=planned is not None and planned.is_ending,
+        ends_run=planned is not None and planned.ends_run,
     )
 
 

@@ -114,6 +114,7 @@ def _with_training(
 ) -> NodeStatus:
     metrics = parts.jobs.progress.metrics
     gossip = core.of(GossipStatus) or GossipStatus()
+    progress = collect_progress(core, peer_text(parts.identity.peer))
     return replace(
         status,
         mode=parts.config.mode,
@@ -134,6 +135,7 @@ def _with_training(
         ),
         harmful=tuple(peer_text(peer) for peer in gossip.harmful),
         trainer=_trainer(parts, core),
+        holdup=find_holdup(progress, parts.config.data_dir, now),
         data_problem=metrics.trouble or None,
         worse_than_start=(metrics.evaluation and metrics.evaluation.worse_than_start) or None,
         privacy=_privacy(core.privacy, parts.config),
@@ -191,7 +193,6 @@ def _with_ledger(status: NodeStatus, parts: Components, core: CoreStatus, now: f
     if ledger is None or parts.ledger_writer is None:
         return status
     entries = ledger.received_entries
-    progress = collect_progress(core, peer_text(parts.identity.peer))
     planned = core.of(ProgressStatus)
     return replace(
         status,
@@ -203,7 +204,6 @@ def _with_ledger(status: NodeStatus, parts: Components, core: CoreStatus, now: f
         labels=core.of(LabelStatus) or LabelStatus(),
         refused_members=(core.of(SetupStatus) or SetupStatus()).refused,
         progress=tuple(each for each in contributions(members_of(core)) if each.plan),
-        holdup=find_holdup(progress, parts.config.data_dir, now),
         absent_members=_absent_members(parts, core),
         ledger_digest=ledger.ledger,
         state_digest=ledger.state_digest or None,

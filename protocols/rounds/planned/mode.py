@@ -869,6 +869,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
             pace=self._model.pace,
             quorum=self._attendance.quorum,
             present=self._attendance.present,
+            is_ending=self._is_ending,
+            ends_run=self._own.ends_run,
             gradients=self._gradients.status(),
         )
 

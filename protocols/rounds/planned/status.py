@@ -87,6 +87,8 @@ class ProgressStatus:
     Attributes:
         members: This node, and those that have reported any progress, in the order of their keys.
         quorum: The number of members that a planned run needs now, of which `present` count.
+        is_ending: True once the creator has ended an open-ended run.
+        ends_run: True if this member is that creator.
         gradients: None unless this member shares gradients.
     """
 
@@ -94,6 +96,8 @@ class ProgressStatus:
     pace: Pace
     quorum: int
     present: int
+    is_ending: bool = False
+    ends_run: bool = False
     gradients: GradientStatus | None = None
 
 

@@ -2,6 +2,8 @@
 
 import re
 import signal
+import subprocess
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -105,6 +107,28 @@ def test_a_member_that_was_offline_gets_the_end_from_any_other(daemon: Start, mo
     assert "cat missed" not in bob.log.read_text()
     for each in (bob, cat):
         assert each.process.wait(COME_S) == 0, each.log.read_text()
+
+
+@pytest.mark.parametrize("mode", ["sparse", "scalars", "models", "modest"])
+def test_finish_names_the_member_that_it_waits_for(daemon: Start, mode: str) -> None:
+    ann = daemon("ann", mode=mode, shard_count=1)
+    bob = daemon("bob", mode=mode, shard_count=1, join=[ann.wait_ready()])
+    bob.wait_ready()
+    for each in (ann, bob):
+        each.until(lambda status: status["steps"] > 100 and status["merges"] > 2)
+    bob.end(signal.SIGKILL)
+    ann.until(lambda status: any(member["is_absent"] for member in status["members"]))
+
+    arguments = [sys.executable, "-m", "p2pnode", "finish", "--force", "--data-dir", ann.directory]
+    with subprocess.Popen(arguments, stderr=subprocess.PIPE, text=True) as finish:
+        assert finish.stderr is not None
+        lines = iter(finish.stderr)
+        assert any("bob" in line for line in lines)
+        assert any("p2pnode proceed" in line for line in lines)
+        shown = command("status", "--data-dir", ann.directory).stdout
+        assert re.search(r"waiting for .?bob.*p2pnode proceed", shown, re.DOTALL)
+        assert command("proceed", "--data-dir", ann.directory).returncode == 0
+        assert finish.wait(COME_S) == 0
 
 
 def normalized(shard: Shard) -> Task:

@@ -67,3 +67,22 @@ def test_a_slower_member_or_link_needs_no_remedy(
     assert holdup is not None
     assert (holdup.cause, holdup.hints) == (cause, ())
     assert find_holdup(NOBODY, Path("site"), NOW) is None
+
+
+@pytest.mark.parametrize(
+    ("wait", "cause"),
+    [
+        (replace(WAIT, silent_since=NOW - 30), HoldupCause.SILENT),
+        (replace(WAIT, stepped_at=NOW - 30), HoldupCause.BUSY),
+    ],
+)
+def test_a_long_wait_at_the_end_of_an_open_ended_run_has_a_remedy(
+    wait: Wait, cause: HoldupCause
+) -> None:
+    cat = replace(CAT, plan=0, is_stepping=False, wait=wait)
+    progress = replace(NOBODY, members=(cat,), is_ending=True, ends_run=True)
+    holdup = find_holdup(progress, Path("site"), NOW)
+    assert holdup is not None
+    assert holdup.cause is cause
+    assert "p2pnode proceed --data-dir site" in holdup.hints[-1]
+    assert GET_FINAL_MODEL not in holdup.hints
