@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 EXPORT_TIMEOUT_S = 130.0  # Longer than the daemon's own limit, so that its reason is reported.
 CHECKSUM_DIGITS = 12
+ONNX_SUFFIX = ".onnx"
+ONNX_START = b"\x08"  # The tag of a model's first field, its version.
 PEFT_WEIGHTS = "adapter_model.safetensors"
 # The adapter's name, which a model's keys contain but PEFT's files do not.
 PEFT_ADAPTER_NAME = rb"\.modules_to_save\.\w+|(\.lora_\w+)\.\w+|\.default\b"
@@ -47,7 +49,8 @@ def export(
     out: Annotated[
         Path | None,
         typer.Argument(
-            metavar="OUT.safetensors", help="File to write; for a PEFT adapter, a directory."
+            metavar="OUT",
+            help="A .safetensors or .onnx file to write; for a PEFT adapter, a directory.",
         ),
     ] = None,
     data_dir: DataDir = None,
@@ -64,17 +67,26 @@ def export(
         bool,
         typer.Option("--older", help="If the last checkpoint is damaged, export the one before."),
     ] = False,
+    task: Annotated[
+        str | None,
+        typer.Option(
+            "--task",
+            metavar="TASK",
+            help="For ONNX, the task that builds the model. [default: that of the last start]",
+        ),
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Export a node's model as safetensors or as a PEFT adapter.
+    """Export a node's model as safetensors, as ONNX or as a PEFT adapter.
 
     Writes the model that the node serves, which in sparse and scalars mode is the shared model. If
-    the node is not running, that comes from its last checkpoint.
+    the node is not running, that comes from its last checkpoint. ONNX needs the extra `onnx`, and
+    calls the task function.
     """
     directory = node_directory(data_dir, config)
     is_private = exists(directory / BUDGET_FILE)
     if lists == (out is not None):
-        raise typer.BadParameter("give either OUT.safetensors or --list")
+        raise typer.BadParameter("give either OUT or --list")
     if lists and dated is not None:
         raise ConfigError(
             "--dated and --list exclude each other",
@@ -82,49 +94,43 @@ def export(
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="--dated",
         )
+    is_onnx = out is not None and out.suffix == ONNX_SUFFIX
+    if task and not is_onnx:
+        raise ConfigError(
+            f"--task applies only to a file with the suffix {ONNX_SUFFIX}",
+            code=ErrorCode.UNUSED_SETTING,
+            subject="--task",
+        )
     run, is_in_progress = _select_run(directory, run_name)
     if out is None:
         _show_dated_models(run, Screen(as_json))
         return
-    is_adapter = exists(run.directory / ADAPTER_FILE)
-    path = _output_path(out, is_adapter=is_adapter)
-    if dated is not None:
-        result = _export_saved(partial(_copy_dated, _dated_model(run, dated)), run, path)
-    elif is_in_progress:
-        request = {"do": "export", "path": str(path)}
-        result = ask(directory, request, EXPORT_TIMEOUT_S)
-    else:
-        result = _export_saved(partial(_copy_checkpoint, run, accepts_older=older), run, path)
-    result["run"] = run.label
 
-    metadata = read_header(path).metadata
-    facts, description = _describe_model(metadata)
-    result |= facts
-    state = "the finished run" if run.is_finished else "the run"
-    if older and "steps" in metadata:
-        description += f", after {int(metadata['steps']):,} steps"
-    notes = [f"from {state} '{printable(run.label)}', this is {description}"]
-    if members := json.loads(metadata.get("members", "[]")):
-        result["members"] = members
-        listed = (f"{printable(each['name'])} ({each['steps']:,} steps)" for each in members)
-        notes.append(f"trained by {', '.join(listed)}")
-    if "aggregated" in metadata:
-        result["aggregated"] = True
-        notes.append(
-            "the members' updates were added up on their way, so the ledger names only the "
-            "aggregators, and does not prove who has contributed"
-        )
-    result["checksum"] = checksum_tensors(path)[:CHECKSUM_DIGITS]
-    notes.append(f"checksum of the weights, to compare with other members: {result['checksum']}")
-    if is_adapter and path.name == PEFT_WEIGHTS:
-        shutil.copyfile(run.directory / ADAPTER_FILE, path.with_name(ADAPTER_FILE))
-        rename(path, PEFT_ADAPTER_NAME, rb"\1")
-        notes.append(f"wrote {path.parent}; to use it:")
-        notes.append(f'  PeftModel.from_pretrained(base, "{path.parent}")')
+    def write_weights(path: Path) -> tuple[Document, list[str]]:
+        if dated is not None:
+            result = _export_saved(partial(_copy_dated, _dated_model(run, dated)), run, path)
+        elif is_in_progress:
+            result = ask(directory, {"do": "export", "path": str(path)}, EXPORT_TIMEOUT_S)
+        else:
+            result = _export_saved(partial(_copy_checkpoint, run, accepts_older=older), run, path)
+        facts, notes = _describe_export(run, path, shows_steps=older)
+        return result | facts, notes
+
+    is_adapter = exists(run.directory / ADAPTER_FILE) and not is_onnx
+    path = _output_path(out, is_adapter=is_adapter)
+    if is_onnx:
+        result, notes = _export_onnx(write_weights, path, directory, run, task=task)
     else:
-        notes += _loading_instructions(path, result["bytes"], metadata)
-        if is_adapter:
-            notes.append("PEFT reads a directory: give its name, without .safetensors")
+        result, notes = write_weights(path)
+        if is_adapter and path.name == PEFT_WEIGHTS:
+            shutil.copyfile(run.directory / ADAPTER_FILE, path.with_name(ADAPTER_FILE))
+            rename(path, PEFT_ADAPTER_NAME, rb"\1")
+            notes.append(f"wrote {path.parent}; to use it:")
+            notes.append(f'  PeftModel.from_pretrained(base, "{path.parent}")')
+        else:
+            notes += _loading_instructions(path, result["bytes"], read_header(path).metadata)
+            if is_adapter:
+                notes.append("PEFT reads a directory: give its name, without .safetensors")
     if is_private:
         notes.append(
             f"to train on the same data in a new swarm, first copy {directory / BUDGET_FILE} into "
@@ -169,6 +175,54 @@ def rollback(
     )
     result = {"run": run.label, "run_dir": str(run.directory), "model": str(path)}
     Screen(as_json).answer(result, message=message)
+
+
+def _export_onnx(
+    write_weights: Callable[[Path], tuple[Document, list[str]]],
+    path: Path,
+    directory: Path,
+    run: Run,
+    *,
+    task: str | None,
+) -> tuple[Document, list[str]]:
+    from p2pnode.cli.node.export_onnx import OnnxConverter, temporary_weights  # Imports torch.
+
+    converter = OnnxConverter.of(directory, task)
+    with temporary_weights(path) as weights:
+        result, notes = write_weights(weights)
+        try:
+            signature = converter.convert(weights, path, run_directory=run.directory)
+        except OSError as error:
+            raise _unwritable(path, error) from None
+    result |= {"path": str(path), "bytes": path.stat().st_size, **signature}
+    notes.append(f"wrote {path}, {size(result['bytes'])}")
+    for side, shapes in signature.items():
+        listed = (f"{name} [{', '.join(map(str, shape))}]" for name, shape in shapes.items())
+        notes.append(f"  {side}: {', '.join(listed)}")
+    return result, notes
+
+
+def _describe_export(run: Run, path: Path, *, shows_steps: bool) -> tuple[Document, list[str]]:
+    """Return which model a safetensors file has and who has trained it, as JSON and as lines."""
+    metadata = read_header(path).metadata
+    result, description = _describe_model(metadata)
+    state = "the finished run" if run.is_finished else "the run"
+    if shows_steps and "steps" in metadata:
+        description += f", after {int(metadata['steps']):,} steps"
+    notes = [f"from {state} '{printable(run.label)}', this is {description}"]
+    if members := json.loads(metadata.get("members", "[]")):
+        result["members"] = members
+        listed = (f"{printable(each['name'])} ({each['steps']:,} steps)" for each in members)
+        notes.append(f"trained by {', '.join(listed)}")
+    if "aggregated" in metadata:
+        result["aggregated"] = True
+        notes.append(
+            "the members' updates were added up on their way, so the ledger names only the "
+            "aggregators, and does not prove who has contributed"
+        )
+    result["checksum"] = checksum_tensors(path)[:CHECKSUM_DIGITS]
+    notes.append(f"checksum of the weights, to compare with other members: {result['checksum']}")
+    return {"run": run.label, **result}, notes
 
 
 def _describe_model(metadata: Mapping[str, str]) -> tuple[Document, str]:
@@ -311,7 +365,8 @@ def _output_path(out: Path, *, is_adapter: bool) -> Path:
             code=ErrorCode.UNWRITABLE_FILE,
             subject=str(path),
         )
-    check_suffix(path)
+    if path.suffix != ONNX_SUFFIX:
+        check_suffix(path)
     if exists(path) and not _is_replaceable(path):
         raise ConfigError(
             f"{path} already exists and is not an earlier export",
@@ -324,11 +379,15 @@ def _output_path(out: Path, *, is_adapter: bool) -> Path:
 
 
 def _is_replaceable(path: Path) -> bool:
-    """Return True for a safetensors file or an empty file."""
+    """Return True for a file in the format that is being exported, or an empty file."""
     try:
-        if is_file(path) and path.stat().st_size:
-            read_header(path)
-        return is_file(path)
+        if not (is_file(path) and path.stat().st_size):
+            return is_file(path)
+        if path.suffix == ONNX_SUFFIX:
+            with path.open("rb") as file:
+                return file.read(1) == ONNX_START
+        read_header(path)
+        return True
     except OSError, ValueError:
         return False
 

@@ -39,7 +39,7 @@ from p2pnode.status.node import NodeStatus
 from p2pnode.status.reach import invitation_reach, inviter_warning, widest_reach
 from p2pnode.storage.directory import peer_id, prepare_directory
 from p2pnode.storage.durable import FILE_MODE
-from p2pnode.storage.last_start import save_start_settings, warn_of_dropped_settings
+from p2pnode.storage.last_start import warn_of_dropped_settings
 from p2pnode.storage.lock import InUseError
 
 if TYPE_CHECKING:
@@ -158,8 +158,6 @@ def _serve(settings: Config, screen: Screen, *, dashboard: str | None) -> None:
     with dashboard_process(settings.data_dir, dashboard) as show:
 
         def ready(node: Node) -> None:
-            # Save the flags as given. The data directory has what the swarm decides.
-            save_start_settings(settings)
             _try_to_announce(node, screen)
             show()
 

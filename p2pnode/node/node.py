@@ -78,6 +78,7 @@ from p2pnode.status.alerts import Alert, AlertLog
 from p2pnode.status.node import NodeReport, NodeState, NodeStatus
 from p2pnode.storage.directory import NEW_RUN_HINT, SAMPLES_FILE
 from p2pnode.storage.exports import check_suffix
+from p2pnode.storage.last_start import save_start_settings
 from p2pnode.storage.runs import RunState
 from p2pnode.user_code.task_names import TaskOrName, to_task_spec
 from p2pnode.user_code.workers import refuse_starting_worker
@@ -217,6 +218,8 @@ class Node:
         parts = self._parts = member if isinstance(member, Components) else None
         has_asked_members = driver.member is not None
         driver.start(member)
+        # Save the settings as given. The data directory has what the swarm decides.
+        save_start_settings(replace(self.config, task=self._task))
         self.config = member.config
         self.state = NodeState.RUNNING
         member.disk.store.log_warnings()

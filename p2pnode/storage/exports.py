@@ -27,7 +27,8 @@ def check_suffix(path: Path) -> None:
     if path.suffix not in ("", SUFFIX):
         raise ConfigError(
             f"can't export to {path.name}: expected the suffix {SUFFIX}, found {path.suffix}",
-            "for another format, load that file into your model, and use torch.save or torch.onnx",
+            "for ONNX, run `p2pnode export model.onnx`",
+            "for another format, load a safetensors file into your model, and use torch.save",
             code=ErrorCode.INVALID_VALUE,
             subject=str(path),
         )

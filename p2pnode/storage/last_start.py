@@ -1,7 +1,7 @@
 """Remember a start's settings, to print its command again, and to warn if the next start lacks any.
 
 Flags apply to one start only. Without `--shard-count` a node trains on all the data, and without
-`--data-cap` it may use up a metered connection.
+`--data-cap` it may use up a metered connection. An ONNX export builds its model from them too.
 """
 
 import json

@@ -22,7 +22,7 @@ from p2pnode.node.reporting.log_handler import log_to_stderr
 from p2pnode.node.trainers.attached import LoopChannel
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.signals import ignore_job_signals
-from p2pnode.storage.last_start import save_start_settings, warn_of_dropped_settings
+from p2pnode.storage.last_start import warn_of_dropped_settings
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +79,6 @@ class _Server:
             return node
 
         def on_ready(node: Node) -> None:
-            save_start_settings(start.config)
             self._reply(number, ["done", self._node.result().describe_start()])
 
         try:

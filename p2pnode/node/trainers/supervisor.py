@@ -55,6 +55,7 @@ from p2pnode.protocols.api.jobs import (
 )
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.storage.durable import temporary_path
+from p2pnode.user_code.context import current_task
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +65,9 @@ CRASHES_S = 600.0
 
 
 def is_trainer() -> bool:
-    """Return True if a node started this process to train."""
+    """Return True if a node started this process to train, or it is loading a task anyway."""
+    if current_task.get() is not None:
+        return True
     spec = getattr(sys.modules["__main__"], "__spec__", None)
     return spec is not None and spec.name == TrainerSupervisor.program
 

@@ -92,7 +92,7 @@ def test_export_selects_a_run(node: Path, flags: list[str], label: str, steps: s
     assert read_header(node.with_suffix(".safetensors")).metadata["steps"] == steps
 
 
-@pytest.mark.parametrize("name", ["m.pt", "m.onnx", "m.safetensors.gz"])
+@pytest.mark.parametrize("name", ["m.pt", "m.safetensors.gz"])
 def test_export_refuses_the_suffix_of_another_format(node: Path, name: str) -> None:
     done = command("export", node / name, "--data-dir", node)
     assert (done.returncode, printed_code(done.stderr)) == (2, ErrorCode.INVALID_VALUE)
