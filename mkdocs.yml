@@ -73,6 +73,7 @@ nav:
       - docs/how-to/tables.md
       - docs/how-to/daemon.md
       - docs/how-to/embedding.md
+      - docs/how-to/fleets.md
       - docs/how-to/members.md
       - docs/how-to/privacy.md
       - docs/how-to/networks.md

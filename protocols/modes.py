@@ -68,6 +68,10 @@ MODES = {
         f"{_PACKAGE}.records.running_statistics:RunningStatisticsMode",
         f"{_PACKAGE}.records.running_statistics:RunningStatisticsSettings",
     ),
+    "final_refit": Mode(
+        f"{_PACKAGE}.refit.final_mode:FinalRefitMode",
+        f"{_PACKAGE}.refit.final_mode:FinalRefitSettings",
+    ),
     "progress": Mode(
         f"{_PACKAGE}.rounds.planned.mode:ProgressMode",
         f"{_PACKAGE}.rounds.planned.mode:ProgressSettings",

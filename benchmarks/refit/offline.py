@@ -10,9 +10,9 @@ from benchmarks.common.data import Pairs
 from p2pnode.learning.refit.objective import Objective
 from p2pnode.learning.refit.observing import on_each_call, to_array
 from p2pnode.learning.refit.records import Records
+from p2pnode.learning.refit.refitter import LAST_SAMPLES_MIN
 from p2pnode.learning.refit.solver import Quorum, Solver
 from p2pnode.learning.refit.totals import Totals
-from p2pnode.learning.sparse.refitter import LAST_SAMPLES_MIN
 from p2pnode.protocols.refit.sums import Floats, Sums, unpack_coarse
 
 

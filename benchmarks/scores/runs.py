@@ -68,7 +68,7 @@ def _autoencoder(shard: Shard) -> Task:
 
 
 def _scripts(seed: int, **workload: object) -> Record:
-    figures = Launch(Workload(title="", config={"sparse.refit": False}, **workload), seed).run()
+    figures = Launch(Workload(title="", config={"refit": False}, **workload), seed).run()
     kept = ("loss", "sent_mb", "seconds", "files", "models")
     return {
         "accuracy": figures["worst_file"],

@@ -352,8 +352,7 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
         yield "drift", "members' data differ; will be corrected once BatchNorm is frozen"
     elif status.drift is not Drift.NONE:
         yield "drift", "members' data differ; not corrected"
-    refit = status.ledger.refit if status.ledger else None
-    if refit is not None and (text := describe_refit(refit)):
+    if status.refit is not None and (text := describe_refit(status.refit)):
         yield "last layer", text
 
 

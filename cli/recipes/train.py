@@ -102,7 +102,7 @@ def train(
     directory = out.absolute() / NODE_DIRECTORY
     config = node_config(sets, directory, name=name, public_network=public_network, run=run)
     config["sparse.check_setup"] = False  # Members compare the units of each column instead.
-    config["sparse.refit"] = False  # A refit would lose the priors.
+    config["refit"] = False  # A refit would lose the priors.
     if evaluate_only:
         config["evaluate_only"] = True
     with naming_out_flag():

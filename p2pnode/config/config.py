@@ -345,8 +345,8 @@ class Config(LearningSettings):
         True,
         "Send statistics with which the members fit a classifier's last layer on all their data. "
         "A node without `sparse.check_labels` sends none either. If over a tenth of the members "
-        "that train send none, there is no refit.",
-        modes=("sparse",),
+        "that train never send any, there is no refit.",
+        modes=("sparse", "models", "modest"),
     )
     share_status: bool = setting(
         True,

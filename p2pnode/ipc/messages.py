@@ -122,6 +122,7 @@ class Ready:
         step_sizes: The run's `ScalarsConfig` as text, if the mode has one.
         has_fixed_data: True if the task's training data can't change.
         setup: A task's setup, or None if it has no samples yet. A loop reports its setup later.
+        previous_run: The run whose model answers `Predict` for now, or an empty string.
     """
 
     schema_digest: bytes
@@ -148,6 +149,7 @@ class Ready:
     step_sizes: str = ""
     has_fixed_data: bool = False
     setup: Setup | None = None
+    previous_run: str = ""
 
     @property
     def is_private(self) -> bool:
@@ -196,6 +198,7 @@ class Evaluation(Scores):
         sums: What members can pool, by name; see `status/metric_sums.py`.
         model: A digest of the evaluated weights, if there are `sums`.
         worse_than_start: In `scalars` mode, the figures if the initial weights are clearly better.
+        previous_run: See `Ready`.
     """
 
     test_loss: float
@@ -206,6 +209,7 @@ class Evaluation(Scores):
     sums: tuple[tuple[str, tuple[float, ...]], ...] = ()
     model: str = ""
     worse_than_start: str = ""
+    previous_run: str = ""
 
 
 @dataclass(frozen=True, slots=True)

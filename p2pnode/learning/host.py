@@ -30,6 +30,7 @@ class Host(ABC):
         validation: Scores weights on local data, or None with a privacy budget. It is replaced when
             that data changes.
         adds_at_once: False if `add` takes effect only when the learner has returned.
+        has_local_layers: True if it also trains parameters that peers don't receive.
         optimizers: Sees each optimizer step.
         labels: Summarizes the classes in the training steps.
         refit_source: Observes the samples for a refit, or is None with a privacy budget.
@@ -43,6 +44,7 @@ class Host(ABC):
     labels: LabelMeter
     refit_source: RefitSource | None = None
     adds_at_once = True
+    has_local_layers = False
 
     @property
     @abstractmethod

@@ -46,6 +46,10 @@ class Learner(ABC):
         """Return a note if the shared model is known to be no better than the initial weights."""
         return ""
 
+    def has_seen(self, members: int) -> bool:
+        """Return False if the model is known to lack the data of many of that many members."""
+        return True
+
     @property
     def served_model(self) -> ServedModel:
         """Which model `shared_weights` stands for."""

@@ -22,8 +22,10 @@ from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.learner import Learner
+from p2pnode.learning.refit.merged import MergedRefitter
+from p2pnode.learning.refit.observing import RefitSource
 from p2pnode.learning.running_statistics import RunningStatistics, saved_statistics
-from p2pnode.protocols.api.jobs import Merge, Merged, ModelTrained, Request, TrainModel
+from p2pnode.protocols.api.jobs import Merge, Merged, ModelTrained, RefitJob, Request, TrainModel
 from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.merging import rule_named
@@ -48,12 +50,14 @@ class MergeHost(ModelHost, Protocol):
         published_steps: The number of local steps that this model has seen.
         is_private: Whether training has a privacy budget.
         statistics: The running statistics that members pool.
+        refit_source: Observes the samples for a refit, or is None with a privacy budget.
     """
 
     offered: OfferedModel
     published_steps: int
     is_private: bool
     statistics: RunningStatistics
+    refit_source: RefitSource | None
 
     def learn(self, steps: int, age: int) -> tuple[State | None, float]:
         """Take a round's steps. Return the weights, or None if they failed, and the mean loss."""
@@ -114,6 +118,7 @@ class ModelsLearner(Learner):
             momentum=settings.merge_momentum,
         )
         self._host = host
+        self.refitter = MergedRefitter(host.refit_source, lambda: host.shared() | self._merged())
         self._beat = beat
         self._unshared_at_merge: State = {}  # Completes the shared tensors in `merger.last`.
         self._unpublished_s = 0.0  # Time spent on steps that could not be written yet.
@@ -126,6 +131,8 @@ class ModelsLearner(Learner):
                 return self.merge(request)
             case UseStatistics(statistics):
                 return self._host.statistics.receive(statistics)
+            case _ if isinstance(request, RefitJob):
+                return self.refitter.answer(request)
         raise AssertionError(f"unexpected request {type(request).__name__}")
 
     def train(self, steps: int, age: int) -> ModelTrained:
@@ -208,9 +215,12 @@ class ModelsLearner(Learner):
 
         Training and merges use this node's own running statistics, but it serves the pooled ones.
         """
+        return self._merged() | self.refitter.layer or None
+
+    def _merged(self) -> State:
         read_merged = self.merger.last
         merged = {} if read_merged is None else {**read_merged(), **self._unshared_at_merge}
-        return merged | self._host.statistics.pooled_buffers() or None
+        return merged | self._host.statistics.pooled_buffers()
 
     def save_state(self, tensors: Tensors) -> dict[str, Json]:
         return {MERGER_STATE_KEY: self.merger.state_dict(), **self._host.statistics.save(tensors)}

@@ -175,6 +175,11 @@ class BackgroundNode:
         """The version that `weights` would return now. Reading it never blocks."""
         return self._node.weights_version
 
+    @property
+    def is_trained(self) -> bool:
+        """False while `predict` would answer with the run's initial weights."""
+        return self.call(lambda node: node.is_trained)
+
     def status(self) -> NodeStatus:
         """Collect the node's full status.
 

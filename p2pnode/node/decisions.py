@@ -64,7 +64,8 @@ def accept_change(parts: Components, driver: CoreDriver) -> bool:
     driver.post_event(AcceptChange())
     if parts.bursts is not None:
         parts.bursts.start_burst()
-    return ledger.keeps_model or parts.jobs.ledger_jobs.strides.consecutive_drops > 0
+    keeps_model = ledger.keeps_model or (ledger.refit is not None and ledger.refit.serves_earlier)
+    return keeps_model or parts.jobs.ledger_jobs.strides.consecutive_drops > 0
 
 
 def end_run(parts: Components, driver: CoreDriver, pace: Pace, *, force: bool) -> None:

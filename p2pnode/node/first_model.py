@@ -38,7 +38,7 @@ class FirstModel:
     ) -> None:
         self._knows_swarm = knows_swarm
         self._snapshot = snapshot
-        self._is_awaited = is_expected and not _has_training(snapshot())
+        self._is_awaited = is_expected and not has_training(snapshot())
         self._has_warned = False
         self._linked_at: float | None = None
         self._started_at = self._advanced_at = time.monotonic()
@@ -53,7 +53,7 @@ class FirstModel:
                 self._is_awaited = False
             elif self._is_on_its_way(core):
                 await asyncio.sleep(POLL_INTERVAL_S)
-            elif _has_training(core) and not self._knows_swarm:
+            elif has_training(core) and not self._knows_swarm:
                 self._is_awaited = False
             else:
                 if not self._has_warned:
@@ -89,6 +89,7 @@ class FirstModel:
         return time.monotonic() < self._started_at + CONNECT_S_MIN
 
 
-def _has_training(core: CoreStatus) -> bool:
+def has_training(core: CoreStatus) -> bool:
+    """Return False while the shared model is the run's initial weights."""
     ledger = core.of(LedgerStatus)
     return bool(ledger.entries if ledger else core.age)

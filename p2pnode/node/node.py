@@ -41,7 +41,7 @@ from p2pnode.network.discovery.sources import StaticAddresses
 from p2pnode.node import decisions, shutdown
 from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.driver import CoreDriver
-from p2pnode.node.first_model import FirstModel
+from p2pnode.node.first_model import FirstModel, has_training
 from p2pnode.node.reporting.aggregator_log import AggregatorLog
 from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
 from p2pnode.node.reporting.reports import (
@@ -163,6 +163,7 @@ class Node:
         self._aggregator_log = AggregatorLog()
         self._version: ModelVersion | None = None  # It outlasts the components.
         self._final_status: NodeStatus | None = None
+        self._has_answered = False  # With the model of this run.
         self._startup: asyncio.Task[None] | None = None
         self._shutdown: asyncio.Task[None] | None = None
 
@@ -634,10 +635,11 @@ class Node:
 
         A node drops rounds whose steps have suddenly become far longer (alert `rounds-dropped`),
         or whose labels are outvoted (`labels-differ`). It keeps its last good model while the
-        shared model is worse (`model-kept`).
+        shared model is worse (`model-kept`), and the model from before a member stayed away
+        (`member-absent`).
 
-        After this call, it publishes its next rounds, and serves the shared model. If its data are
-        wrong after all, that damages the model of all members.
+        After this call, it publishes its next rounds, and serves the shared model. Absent members
+        count as gone for good. If its data are wrong after all, that damages everyone's model.
 
         Returns:
             False if the node was neither dropping rounds nor keeping an earlier model.
@@ -710,6 +712,16 @@ class Node:
             raise used_in_fork()
         return 0 if self._version is None else self._version.number
 
+    @property
+    def is_trained(self) -> bool:
+        """False while `predict` would answer with the run's initial weights.
+
+        Raises:
+            NotRunning: The node is not running.
+        """
+        has_previous = bool(self._running.jobs.progress.previous_run)
+        return has_previous or has_training(self._driver.snapshot())
+
     async def weights(self, *, newer_than: int = 0) -> Weights:
         """Return a copy of the shared model's weights, without writing a file.
 
@@ -737,6 +749,8 @@ class Node:
         In `sparse` mode, this waits for the current training step, and otherwise for the current
         round. It also waits for an evaluation or a checkpoint that is under way. A node that is new
         to a run first waits for the swarm's model, and logs a warning if that is not on its way.
+        After a change of the architecture, the earlier run's model answers until the new one is
+        better. `is_trained` tells whether an answer would come from untrained weights.
 
         Args:
             inputs: One sample as the model takes it, or a batch of shape (samples, ...).
@@ -763,7 +777,9 @@ class Node:
                 code=ErrorCode.INVALID_REQUEST,
             )
         await parts.jobs.progress.version.wait_beyond(newer_than)
-        await self._first_model.wait()
+        if not (isinstance(request, Predict) and parts.jobs.progress.previous_run):
+            await self._first_model.wait()
+            self._has_answered = True
         try:
             return await parts.trainer.ask(request)
         except TrainerError:
@@ -880,6 +896,7 @@ class Node:
             evaluations=self._evaluations,
             notice=self._entry.notice if self._parts else None,
             is_rolled_back=self._parts is not None and self._entry.is_rolled_back,
+            has_answered=self._has_answered,
         )
         # Any alert that a caller sees is also in the log. A shutdown logs its own failures.
         if self.state is not NodeState.STOPPING:

@@ -89,6 +89,7 @@ def derive_alerts(status: NodeStatus) -> tuple[Alert, ...]:
         _absence_alerts,
         _offline_alerts,
         _training_alerts,
+        _answer_alerts,
         _privacy_alerts,
         _machine_alerts,
         _limit_alerts,
@@ -138,6 +139,24 @@ def _training_alerts(status: NodeStatus) -> Iterator[Alert]:
             "compare the members' scores with `p2pnode status --swarm`",
             "if their class frequencies differ, start a new run with BalancedCrossEntropy",
             "or start a new run with a SubspaceAdapter, or with a lower lr",
+        )
+
+
+def _answer_alerts(status: NodeStatus) -> Iterator[Alert]:
+    if status.answers_untrained:
+        yield _alert(
+            AlertCode.MODEL_UNTRAINED,
+            Severity.WARNING,
+            "this node answers with the run's initial weights, which nobody has trained yet",
+            "use its answers only once `is_trained` is true",
+        )
+    if status.previous_run:
+        yield _alert(
+            AlertCode.PREVIOUS_MODEL,
+            Severity.INFO,
+            f"the model of the run {quote(status.previous_run)} answers until this run's is better",
+            "move the other members to this run too",
+            f"if some are gone for good, run {command('accept', Path(status.data_dir))}",
         )
 
 
@@ -372,6 +391,16 @@ def _absence_alerts(status: NodeStatus) -> Iterator[Alert]:
                 subject=member.id,
             )
             continue
+        if status.refit is not None and status.refit.serves_earlier:
+            yield _alert(
+                AlertCode.MEMBER_ABSENT,
+                Severity.WARNING,
+                f"{quote(member.name)} is absent, so this node serves a model that has its data",
+                restart,
+                f"if it has left for good, run {command('accept', Path(status.data_dir))}",
+                subject=member.id,
+            )
+            continue
         hints = [restart]
         if member.dated_model is not None:
             export = f"export --dated {member.dated_model} earlier.safetensors"
@@ -448,10 +477,11 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
             "wait if its link is faster",
             "if the run is open-ended, raise cycle_s on all members",
         )
-    if ledger.keeps_model:
+    # While the members train together, a model that is worse for a few rounds is no problem.
+    if ledger.keeps_model and ledger.paused:
         yield _alert(
             AlertCode.MODEL_KEPT,
-            Severity.WARNING if ledger.paused else Severity.INFO,
+            Severity.WARNING,
             "the shared model has become worse on local data, so this node serves an earlier one",
             *_hints_for_kept_model(status),
         )
@@ -490,8 +520,6 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
 def _hints_for_kept_model(status: NodeStatus) -> tuple[str, ...]:
     if status.paused:
         return ("resume this node, so that its training repairs the shared model",)
-    if status.ledger is not None and not status.ledger.paused:
-        return ("wait while this node trains with the others",)
     accept = command("accept", Path(status.data_dir))
     return (
         _COMPARE_DATA,

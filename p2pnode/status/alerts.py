@@ -27,6 +27,8 @@ class AlertCode(StrEnum):
     BAD_DATA = "bad-data"
     ROUNDS_DROPPED = "rounds-dropped"
     PRIVACY_BUDGET_SPENT = "privacy-budget-spent"
+    MODEL_UNTRAINED = "model-untrained"
+    PREVIOUS_MODEL = "previous-model"
 
     # This machine
     STORAGE_FAILING = "storage-failing"

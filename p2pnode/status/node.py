@@ -12,6 +12,7 @@ from enum import StrEnum
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.gradients import GradientStatus
 from p2pnode.protocols.api.jobs import Drift, NoisySteps, Strides
+from p2pnode.protocols.api.refit import RefitStatus
 from p2pnode.protocols.api.setup import RefusedMember
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus, Participation
 from p2pnode.protocols.records.label_status import LabelStatus
@@ -380,6 +381,9 @@ class NodeStatus(NodeReport):
     visitors: tuple[VisitorStatus, ...] = ()  # Members that were just seen outside of this run.
     drift: Drift = Drift.NONE  # Whether the members' data differ, and what is done about that.
     progress: tuple[Contribution, ...] = ()  # The members that train in a planned run.
+    refit: RefitStatus | None = None  # What has become of a classifier's last layer.
+    previous_run: str = ""  # The earlier run whose model answers `predict` for now.
+    answers_untrained: bool = False  # The program has asked a model that nobody has trained yet.
     holdup: Holdup | None = None  # For whom it waits, in a planned run or at the end of any run.
     absent_members: tuple[AbsentMember, ...] = ()  # Members whose data the model is forgetting.
     refused_members: tuple[RefusedMember, ...] = ()  # Their setup is unlike the run's.

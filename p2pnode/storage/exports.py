@@ -18,6 +18,7 @@ class ServedModel(StrEnum):
 
     SHARED = "the shared model"
     LAST_GOOD = "the last good shared model (the current one is worse on this node's data)"
+    LAST_COMPLETE = "an earlier shared model (the current one is worse on all members' data)"
     MERGED = "this node's merged model"  # In the modes that exchange whole models.
     OWN = "this member's own model (no other member has contributed)"
 

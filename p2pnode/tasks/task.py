@@ -288,6 +288,9 @@ class Task:
         metadata: Values that all members must share, by name, such as a vocabulary or column names:
             JSON-like values or bytes. A node with other values is refused. Call `swarm_metadata` in
             the task function to get the creator's values.
+        previous: A model with the layers of this device's earlier run. It gets that run's weights,
+            and answers `predict` until `model` is better. A task with a `SampleBuffer` needs this
+            only if the earlier task function no longer builds those layers.
 
     Example:
         ```python
@@ -326,3 +329,4 @@ class Task:
     reward: Callable[[Any, Any], float] | None = None
     private: Private | dict[str, float] | None = None
     metadata: Mapping[str, object] | None = None
+    previous: nn.Module | None = None

@@ -330,6 +330,8 @@ class PublishStatistics:
     at: float
 
 
+RefitEvent = LayerMeasured | LayerSolved | LayerUsed | RefitWanted
+
 LedgerEvent = (
     StepsTaken
     | Applied
@@ -338,10 +340,7 @@ LedgerEvent = (
     | Inspected
     | Adopted
     | RolledBack
-    | LayerMeasured
-    | LayerSolved
-    | LayerUsed
-    | RefitWanted
+    | RefitEvent
     | SaveRequested
     | Pause
     | AcceptChange

@@ -8,7 +8,13 @@ import math
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from p2pnode.protocols.api.refit import FittedLayer, ModelCut, RefitObstacle, RefitReport
+from p2pnode.protocols.api.refit import (
+    FittedLayer,
+    ModelCut,
+    RefitObstacle,
+    RefitOutcome,
+    RefitReport,
+)
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.protocols.wire.merkle import Digest
@@ -251,6 +257,7 @@ class StepsTaken:
             are neither in the sum nor in the log.
         has_new_variate: True if that update is the first of a control variate.
         refit_obstacle: Why the trainer would send no sums for a refit, or None if unknown.
+        prefers_kept: True if an earlier model that the trainer has kept is the better one.
     """
 
     first: int
@@ -274,6 +281,7 @@ class StepsTaken:
     poll: int = 0
     has_new_variate: bool = False
     refit_obstacle: RefitObstacle | None = None
+    prefers_kept: bool = False
 
 
 UNKNOWN_SAMPLES = 1024  # A header states this number exactly.
@@ -548,14 +556,23 @@ class LayerSolved:
 
 @dataclass(frozen=True, slots=True)
 class SolveLayer(Request[LayerSolved]):
-    """Take a step as a refit's leader, given all members' packed `Sums` for the last question."""
+    """Take a step as a refit's leader.
+
+    Attributes:
+        totals: All members' packed `Sums` for the last question. If they are empty, the result
+            is the whole model that the trainer has kept.
+        members: The number of members that train, as far as the core knows.
+    """
 
     totals: bytes = field(repr=False)
+    members: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class LayerUsed:
-    """The result of `UseLayer`."""
+    """The result of `UseLayer`. See `StepsTaken` for `prefers_kept`."""
+
+    prefers_kept: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -566,11 +583,15 @@ class UseLayer(Request[LayerUsed]):
         cut: That model, or None for the one of the last `MeasureLayer`. Unless it is copied, it is
             served only until the sum changes.
         is_checked: Whether to refuse a layer that is far worse on local data.
+        outcome: That of the refit, unless the trainer only has to give a copy up.
+        releases_absent: True if the trainer must forget the members that are absent.
     """
 
     layer: FittedLayer
     cut: ModelCut | None = None
     is_checked: bool = False
+    outcome: RefitOutcome | None = None
+    releases_absent: bool = False
 
 
 RefitJob = MeasureLayer | SolveLayer | UseLayer

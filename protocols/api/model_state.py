@@ -23,6 +23,7 @@ class Pace:
         plan: This node's number of steps in the whole run, or 0 if it has no plan.
         longest_plan: The largest of all members' plans.
         members: The number of members that are waited for, including this node.
+        trainers: Without a ledger, the number of those that train, once the run has an end.
         steps_max: Once it has taken this many steps, it must wait.
         first_step: Its steps up to this one are repeated or missed, and must be discarded.
         resume_step: Where a loop starts if it skips what it has missed.
@@ -42,6 +43,7 @@ class Pace:
     plan: int = 0
     longest_plan: int = 0
     members: int = 0
+    trainers: int = 0
     steps_max: float = math.inf
     first_step: int = 0
     resume_step: int = 0
@@ -118,6 +120,9 @@ class ModelState:
         privacy: What the trainer last reported of its privacy budget, or None if it has none.
         end_digest: What the members must agree on to end the run now, or empty if the model is
             not ready for that. It is the digest of a ledger or of a last model, or `OWN_MODELS`.
+        is_apart: True if this node's last model is not close to those of the others.
+        refit_digest: `end_digest` with a fitted last layer, or empty while that may change. It is
+            None unless `FinalRefitMode` runs.
         has_finished: True once this node has published its last update. Without a ledger, the
             mode sets this to end a plan before this node has taken all steps itself.
         entries: The number of entries in the ledger.
@@ -139,6 +144,9 @@ class ModelState:
     # The mode that trains, of which a node has one
     end_digest: bytes = b""
     has_finished: bool = False
+    is_apart: bool = False
+    # `FinalRefitMode`
+    refit_digest: bytes | None = None
     # `LedgerMode`
     entries: int = 0
     logs: Logs | None = field(default=None, repr=False, compare=False)
@@ -156,15 +164,15 @@ class ModelState:
 
     @property
     def shared_digest(self) -> bytes:
-        """Like `end_digest`, but it also covers the running statistics."""
-        digest = self.end_digest
+        """Like `end_digest`, but it also covers the fitted layer and the running statistics."""
+        digest = (self.refit_digest or self.end_digest) if self.may_end else b""
         values = self.statistics.values
         return sha256(digest + values).digest() if digest and values else digest
 
     @property
     def may_end(self) -> bool:
-        """True if a mode without a ledger has its model ready for the end of the run."""
-        return bool(self.end_digest)
+        """True if the model is ready for the end of the run."""
+        return bool(self.end_digest) and self.refit_digest != b""
 
     @property
     def has_spent_budget(self) -> bool:

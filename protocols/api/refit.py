@@ -11,6 +11,7 @@ LAYER_VALUES_MAX = 1 << 20  # Such as 1,000 classes with 1,024 features, or 100 
 LAYER_FEATURES_MAX = 1 << 14
 LAYER_CLASSES_MAX = 1 << 12
 LAYER_BYTES_MAX = 4 * LAYER_VALUES_MAX
+WHOLE_MODEL = "*"  # In place of a name: the values are those of all shared parameters.
 LAYER_ID_BYTES = 8
 TENSOR_NAME_BYTES_MAX = 512
 NAMED_CLASSES_MAX = 8
@@ -19,13 +20,14 @@ LOSS_UNITS = 1000  # Per nat.
 
 
 class RefitOutcome(IntEnum):
-    """How a refit has ended. Except with `KEPT`, the trained layer stays."""
+    """How a refit has ended. With `KEPT`, the fitted layer replaces the trained one."""
 
     KEPT = 0
     NO_GAIN = 1
     LACKS_MEMBERS = 2  # Too few of those that have trained the model have sent sums.
     LACKS_CLASSES = 3
     HARMS_CLASSES = 4
+    EARLIER_IS_BETTER = 5  # The model that members have kept from an earlier refit.
 
 
 class RefitObstacle(Enum):
@@ -35,6 +37,7 @@ class RefitObstacle(Enum):
     OFF = "off"  # By a setting, a privacy budget or a data cap.
     UNTRAINED = "untrained"  # It has not published a step yet, or only evaluates.
     DROPS_ROUNDS = "drops-rounds"
+    OTHER_MODEL = "other-model"  # Without a ledger, it has not come to agree with the others.
     NO_LAYER = "no-layer"  # The last layer is not linear, shared, untied and small enough.
     NO_INPUTS = "no-inputs"  # The script's inputs can't be passed to its model again.
     OTHER_LOSS = "other-loss"  # The gradients are not those of a known cross-entropy.
@@ -46,7 +49,7 @@ class FittedLayer:
     """The values of a last layer.
 
     Attributes:
-        weight: The name of its matrix, or empty if there is no layer.
+        weight: The name of its matrix, `WHOLE_MODEL`, or empty if there is no layer.
         bias: The name of its bias, or empty if that is not trained.
         values: The matrix and then the bias, as little-endian 32-bit floats.
     """
@@ -96,9 +99,11 @@ class RefitStatus:
     Attributes:
         report: On the latest refit, or None if there was none.
         is_used: True if the trainer was asked to serve a fitted layer.
+        serves_earlier: True if it serves an earlier model, which is better on everyone's data.
         obstacle: Why this member sends no sums.
     """
 
     report: RefitReport | None = None
     is_used: bool = False
+    serves_earlier: bool = False
     obstacle: RefitObstacle = RefitObstacle.UNTRAINED

@@ -52,6 +52,7 @@ FOLLOWER_WEIGHT = 1e-6
 LAST_MERGES_MIN = 10
 LAST_MERGES_MAX = 30
 AGREEING_DISTANCE = 0.01  # Relative to the weights' norm.
+CLOSE_DISTANCE = 0.03  # A last layer that suits one of two such models suits the other.
 # At the end, a node waits this long for a further model, or this many rounds.
 QUIET_S_MIN = 3.0
 QUIET_ROUNDS = 3
@@ -165,6 +166,8 @@ class Rounds:
         is_done = not self.merges_left or turn.now >= self._merged_at + quiet_s
         is_ready = self._is_ending and is_done and self.phase is Phase.RESTING
         self._model.end_digest = OWN_MODELS if is_ready else b""
+        is_close = self._is_replaced or self.local.distance <= CLOSE_DISTANCE
+        self._model.is_apart = is_ready and not is_close
 
     def _ask_final_sources(self, turn: Turn) -> None:
         """Their first offers may have been merged before this node knew of the end."""

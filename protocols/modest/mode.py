@@ -331,7 +331,8 @@ class ModestMode(LearningMode):
             return
         model.end_digest = state.round.base
         model.has_finished |= 0 < model.pace.plan <= state.round.age
-        if self._local.last_base != state.round.base:
+        model.is_apart = self._local.last_base != state.round.base
+        if model.is_apart:
             self._local.distance = math.inf
 
     @property

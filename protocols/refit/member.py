@@ -6,7 +6,8 @@
 4. After at most ten exchanges, the leader signs the result, and `results` brings it to all.
 
 A member that can't send sums still passes messages on, and uses the result. At the end of a run,
-the members agree on the layer together with the ledger.
+the members agree on the layer together with the ledger. A member that prefers the model that it has
+kept then signs all of that as a result, so that all get the same.
 """
 
 import math
@@ -14,11 +15,13 @@ from dataclasses import replace
 from hashlib import sha256
 
 from p2pnode.protocols.api.effects import RefitSettled
+from p2pnode.protocols.api.events import AcceptChange, RefitEvent, RefitWanted
 from p2pnode.protocols.api.jobs import (
     Drift,
     LabelCheck,
     LayerMeasured,
     LayerSolved,
+    LayerUsed,
     MeasureLayer,
     RefitJob,
     SolveLayer,
@@ -27,6 +30,7 @@ from p2pnode.protocols.api.jobs import (
 )
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.refit import (
+    FittedLayer,
     ModelCut,
     RefitObstacle,
     RefitOutcome,
@@ -35,9 +39,6 @@ from p2pnode.protocols.api.refit import (
 )
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
-from p2pnode.protocols.ledger.ledger import Ledger
-from p2pnode.protocols.ledger.settings import SparseSettings
-from p2pnode.protocols.refit.cuts import entries_beyond, list_counts
 from p2pnode.protocols.refit.messages import (
     ID_BYTES,
     MODEL_BYTES,
@@ -53,6 +54,7 @@ from p2pnode.protocols.refit.messages import (
 from p2pnode.protocols.refit.occasions import Occasions, Rounds
 from p2pnode.protocols.refit.results import Result, ResultBody, Results
 from p2pnode.protocols.refit.serving import Serving
+from p2pnode.protocols.refit.subject import Subject
 from p2pnode.protocols.refit.sums import Sums
 from p2pnode.protocols.refit.tree import Fit, Tree
 from p2pnode.protocols.wire.fields import UINT_MAX, malformed
@@ -62,41 +64,62 @@ from p2pnode.protocols.wire.identity import PeerId
 OWN_WAIT_S = 15.0
 RETRY_S_MIN = 0.01  # Between two questions to a script that has not measured yet.
 RETRY_FRACTION = 1 / 4  # Of the wait so far.
+OUTDATED_COPY_S = 60.0  # After a reunion, a refit may still find it to be the better model.
 LEADS_MAX = 2  # For one model, and for one wait of a script.
 BEYOND_ROUNDS_MAX = 8  # That a member takes out of its sum to get the poll's model.
-_INCOMPLETE = (RefitOutcome.LACKS_MEMBERS, RefitOutcome.LACKS_CLASSES)
+_SILENT = (RefitObstacle.OFF, RefitObstacle.DROPS_ROUNDS, RefitObstacle.OTHER_MODEL)
+_INCOMPLETE = (
+    RefitOutcome.LACKS_MEMBERS,
+    RefitOutcome.LACKS_CLASSES,
+    RefitOutcome.EARLIER_IS_BETTER,
+)
 
 
 class Refit:
-    """Applies the rules in the module docstring. Call `advance` after each change."""
+    """Applies the rules in the module docstring. Call `advance` after each change.
+
+    Args:
+        is_on: False if this member sends no sums.
+        update_entries: The number of ledger entries in one update.
+        obstacle: Until the trainer reports one.
+    """
 
     def __init__(
-        self, ledger: Ledger, rounds: Rounds, settings: SparseSettings, context: ModeContext
+        self,
+        subject: Subject,
+        rounds: Rounds,
+        context: ModeContext,
+        *,
+        is_on: bool,
+        update_entries: int = 1,
+        obstacle: RefitObstacle = RefitObstacle.UNTRAINED,
     ) -> None:
         self.results = Results(context)
-        self.serving = Serving(self.results)
-        self._ledger = ledger
+        self.serving = Serving(self.results, is_restarted=subject.entries > 0)
+        self._subject = subject
         self._rounds = rounds
         self._context = context
-        self._is_on = settings.refit and settings.check_labels
+        self._is_on = is_on
         self._tree = Tree(context.active)
-        self._occasions = Occasions(
-            ledger, rounds, context, update_entries=settings.entries_per_round
-        )
+        self._occasions = Occasions(subject, rounds, context, update_entries=update_entries)
         self._now = context.now
         self._number = 0  # The highest of any poll.
-        self._obstacle = RefitObstacle.UNTRAINED  # As the trainer has last reported.
+        self._obstacle = obstacle  # As the trainer has last reported.
         self._corrects_drift = False
         self._report: RefitReport | None = None
         # The shared model, and what this member has done for it.
-        self._basis: tuple[bytes, bytes] = (b"", b"")
+        self._basis: tuple[bytes, bytes] | None = None
         self._model = b""
         self._leads = 0
-        self._has_measured = False
+        self._witnessed = b""  # The id of the last result in whose refit it has taken part.
         self._is_wanted = False  # True while the script waits.
         self._wanted_leads = 0
+        self._offers = 0
+        self._bans = len(context.members.banned)
+        self._copy_outdated_at = math.inf
         # What the trainer does and holds.
         self._asked: tuple[Fit, int] | None = None  # The exchange of the running job.
+        self._offered_for = b""  # The model, if the running job packs the kept one.
         self._retry_at = -math.inf
         self._held: tuple[bytes, bool] | None = None  # A model, and whether it is a copy.
         self._follow_model(context.now)
@@ -106,16 +129,31 @@ class Refit:
     def on_trained(self, result: StepsTaken) -> None:
         """Record whether the trainer could send sums."""
         self._obstacle = result.refit_obstacle or self._obstacle
+        self.serving.prefers_kept = result.prefers_kept
+        self._occasions.on_trained(result.steps)
         if not result.is_partial:
             self._corrects_drift = result.drift is Drift.CORRECTED
 
-    def on_wanted(self) -> None:
-        """Record that the script waits for a refit. `RefitSettled` follows."""
-        self._is_wanted = True
-        self._wanted_leads = 0
+    def on_event(self, event: RefitEvent | AcceptChange, turn: Turn) -> None:
+        """Take the result of a job, or what the script or a person wants."""
+        match event:
+            case LayerMeasured():
+                self._on_measured(event, turn)
+            case LayerSolved() if self._offered_for:
+                self._on_packed(event, turn.now)
+            case LayerSolved():
+                self._on_solved(event, turn)
+            case LayerUsed():
+                self.serving.on_job_done(event)
+            case AcceptChange():
+                self.serving.release_absent()
+            case RefitWanted():
+                self._is_wanted = True
+                self._wanted_leads = 0
 
     def on_history_replaced(self) -> None:
         """Give up what belongs to the former sum. The running job has no result."""
+        self._offered_for = b""
         self._asked = None
         self._held = None
         self.serving.on_history_replaced()
@@ -123,7 +161,7 @@ class Refit:
             fit.is_answered |= fit.is_leader
             fit.ends_at = self._now
 
-    def on_measured(self, result: LayerMeasured, turn: Turn) -> None:
+    def _on_measured(self, result: LayerMeasured, turn: Turn) -> None:
         """Add this member's sums."""
         self._obstacle = result.obstacle or self._obstacle
         if (fit := self._take_asked()) is None or not fit.awaits_own:
@@ -134,7 +172,6 @@ class Refit:
             return
         fit.awaits_own = False
         fit.has_own = bool(result.sums)
-        self._has_measured |= fit.poll.model == self._model
         if result.sums:
             fit.add(Sums.unpack(result.sums))
         if fit.is_leader and not result.sums:
@@ -144,7 +181,7 @@ class Refit:
         elif not fit.poll.layer:
             self._tree.announce(fit, result.layer, turn)
 
-    def on_solved(self, result: LayerSolved, turn: Turn) -> None:
+    def _on_solved(self, result: LayerSolved, turn: Turn) -> None:
         """Ask the next question, or publish the result."""
         if (fit := self._take_asked()) is None:
             return
@@ -153,9 +190,25 @@ class Refit:
         elif result.report is None:  # The trainer has lost its state, or the totals are invalid.
             self._tree.give_up(turn)
         else:
-            me = self._context.identity.peer
-            body = ResultBody(me, fit.poll.number, fit.poll.model, result.report, result.layer)
+            body = self._body_of(result.report, result.layer, fit.poll.number, fit.poll.model)
             self._finish(fit, Result.sign(body, self._context), turn)
+
+    def _on_packed(self, result: LayerSolved, now: float) -> None:
+        model = self._offered_for
+        self._offered_for = b""
+        if result.report is not None:
+            body = self._body_of(result.report, result.layer, self._next_number(), model)
+            self.results.offer(Result.sign(body, self._context), now)
+
+    def _body_of(
+        self, report: RefitReport, layer: FittedLayer, number: int, model: bytes
+    ) -> ResultBody:
+        return ResultBody(self._context.identity.peer, number, model, report, layer)
+
+    def _next_number(self) -> int:
+        latest = self.results.latest
+        self._number = min(UINT_MAX, 1 + max(self._number, latest.body.number if latest else 0))
+        return self._number
 
     def _take_asked(self) -> Fit | None:
         """Return the refit of the job that has ended, unless that has moved on."""
@@ -167,13 +220,17 @@ class Refit:
     def _finish(self, fit: Fit, result: Result, turn: Turn) -> None:
         self._tree.finish(fit, result.data, turn)
         self._report = result.body.report
-        self._occasions.on_result(has_layer=result.has_layer)
+        self._witnessed = result.id
+        is_earlier = result.body.report.outcome is RefitOutcome.EARLIER_IS_BETTER
+        self._occasions.on_result(is_useful=result.has_layer or is_earlier)
         if not fit.poll.is_training:
             self.results.offer(result, turn.now)
-            return
-        is_usable = result.has_layer and self._held == (result.body.model, True)
-        expires_at = self._occasions.copy_expires_at
-        self.serving.replace_copy(result if is_usable else None, expires_at=expires_at)
+        elif self._held == (result.body.model, True):
+            self.serving.on_held_result(
+                result,
+                is_served=not self._rounds.pace.has_end,
+                expires_at=self._occasions.copy_expires_at,
+            )
 
     # Peers
 
@@ -212,7 +269,10 @@ class Refit:
         self.results.on_peer_lost(peer)
 
     def exclude(self, peer: PeerId) -> None:
-        """Stop serving a banned member's layer."""
+        """Stop serving a banned member's layer, and any model that was kept for its data."""
+        if self._subject.entries and self._bans != (bans := len(self._context.members.banned)):
+            self._bans = bans
+            self.serving.release_absent()
         self.results.exclude(peer)
         self.serving.exclude(peer)
 
@@ -225,20 +285,24 @@ class Refit:
         self.results.advance(turn)
         if (fit := self._tree.fit) is not None:
             self._supervise(fit, turn)
-        if self.serving.copied is not None and self._is_copy_outdated:
-            self.serving.copied = None
+        self._follow_copy(turn.now)
         if self._is_wanted and self.is_settled:
             self._is_wanted = False
             turn.add(RefitSettled())
 
     def _follow_model(self, now: float) -> None:
-        basis = (self._ledger.digest, self._rounds.statistics.values)
+        basis = (self._subject.digest, self._rounds.statistics.values)
+        latest = self.results.latest
+        if latest is not None and self._rounds.pace.is_frozen and not self._subject.digest:
+            self._model = latest.body.model  # The run has ended before this start.
+            self.results.follow_model(self._model)
+            return
         if basis == self._basis:
             return
         self._basis = basis
         self._model = sha256(b"".join(basis)).digest()[:MODEL_BYTES]
+        self._offers = 0
         self._leads = 0
-        self._has_measured = False
         self._occasions.on_model_changed(now)
         self.results.follow_model(self._model)
 
@@ -252,16 +316,23 @@ class Refit:
             fit.awaits_own = False
         self._tree.advance(turn)
 
+    def _follow_copy(self, now: float) -> None:
+        serving = self.serving
+        if serving.copied is None or self._subject.entries < serving.copy_expires_at:
+            self._copy_outdated_at = math.inf
+        else:
+            self._copy_outdated_at = min(self._copy_outdated_at, now + OUTDATED_COPY_S)
+        if serving.copied is not None and self._is_copy_outdated:
+            serving.drop_copy()
+
     @property
     def _is_copy_outdated(self) -> bool:
-        if self._rounds.pace.has_end or self._ledger.entries >= self.serving.copy_expires_at:
+        if self._rounds.pace.has_end or self._now >= self._copy_outdated_at:
             return True
         if self._tree.fit is not None or self._lacks_result or not self._context.active:
             return False
         # At rest with peers, the latest model is served even if no layer was fitted for it.
-        if (current := self.results.current) is not None:
-            return not current.has_layer
-        return self._now >= self._due_at + OWN_WAIT_S
+        return self.results.current is None and self._now >= self._due_at + OWN_WAIT_S
 
     @property
     def _due_at(self) -> float:
@@ -270,7 +341,7 @@ class Refit:
     @property
     def deadline(self) -> float:
         """The time at which `advance` or `take_job` next has work to do."""
-        times = [self.results.notices_at]
+        times = [self.results.notices_at, self._copy_outdated_at]
         if (fit := self._tree.fit) is not None:
             if fit.ends_at <= self._now:
                 return self._now
@@ -291,6 +362,8 @@ class Refit:
             return RefitObstacle.OFF
         if model.label_check is LabelCheck.OUTVOTED:
             return RefitObstacle.DROPS_ROUNDS
+        if model.is_apart:
+            return RefitObstacle.OTHER_MODEL
         return self._obstacle
 
     @property
@@ -310,19 +383,35 @@ class Refit:
         current = self.results.current
         if current is None:
             return True
-        return current.body.report.outcome in _INCOMPLETE and not self._has_measured
+        is_incomplete = current.body.report.outcome in _INCOMPLETE and not current.is_whole
+        return is_incomplete and current.id != self._witnessed
+
+    @property
+    def _owes_kept_model(self) -> bool:
+        """True if all members must have one model now, and this one's kept model may be that."""
+        pace = self._rounds.pace
+        if not (self.serving.prefers_kept and pace.has_end and self._due_at < math.inf):
+            return False
+        if self.results.is_final or pace.has_missed_end or self._offers >= LEADS_MAX:
+            return False
+        current = self.results.current
+        return current is None or not current.is_whole
+
+    @property
+    def _is_busy(self) -> bool:
+        return self._tree.fit is not None or self._owes_kept_model or bool(self._offered_for)
 
     @property
     def is_settled(self) -> bool:
         """False if the served model is about to change."""
         is_due = self._lacks_result and self._due_at < math.inf
-        return not (is_due or self._tree.fit is not None or self.serving.is_outdated)
+        return not (is_due or self._is_busy or self.serving.is_outdated)
 
     def end_digest(self) -> bytes:
         """Return the digest of the ledger with its layer, or nothing while that may change."""
-        if self._rounds.pace.has_end and (self._lacks_result or self._tree.fit is not None):
+        if self._rounds.pace.has_end and (self._lacks_result or self._is_busy):
             return b""
-        digest = self._ledger.digest
+        digest = self._subject.digest
         if (current := self.results.current) is None or not current.has_layer:
             return digest
         return sha256(digest + current.id).digest()[: len(digest)]
@@ -330,9 +419,12 @@ class Refit:
     def status(self) -> RefitStatus:
         """Return what the user sees."""
         result = self.serving.result or self.results.current
+        is_whole = result is not None and result.is_whole
+        is_kept = self.serving.prefers_kept and not self._rounds.pace.plan
         return RefitStatus(
             report=self._report if result is None else result.body.report,
             is_used=self.serving.result is not None,
+            serves_earlier=is_whole or is_kept,
             obstacle=self.obstacle,
         )
 
@@ -345,16 +437,25 @@ class Refit:
         if self._tree.fit is None and is_applied:
             self._lead_if_due(now)
         fit = self._tree.fit
+        if fit is None and is_applied and self._owes_kept_model and not self._lacks_result:
+            self._offers += 1
+            self._offered_for = self._model
+            return SolveLayer(b"")
         if fit is None or now < self._retry_at:
             return None
         job: RefitJob | None = None
         if fit.awaits_own:
             job = self._measure_job(fit, is_applied=is_applied)
         elif fit.is_leader and fit.is_complete and fit.totals is not None:
-            job = SolveLayer(fit.totals.pack())
+            job = SolveLayer(fit.totals.pack(), self._rounds.members)
         if job is not None:
             self._asked = (fit, fit.exchange)
         return job
+
+    @property
+    def _has_different_data(self) -> bool:
+        serving = self.serving
+        return self._corrects_drift or serving.copied is not None or serving.prefers_kept
 
     def _lead_if_due(self, now: float) -> None:
         if not self._may_lead:
@@ -364,19 +465,18 @@ class Refit:
         if self._lacks_result and now >= self._due_at:
             self._leads += 1
             self._wanted_leads += 1
-        elif (self._corrects_drift or self.serving.copied) and occasions.is_interval_over:
-            counts = list_counts(self._ledger)
+        elif self._has_different_data and occasions.is_interval_over:
+            counts = self._subject.list_counts()
         else:
             return
-        latest = self.results.latest
-        self._number = min(UINT_MAX, 1 + max(self._number, latest.body.number if latest else 0))
+        self._next_number()
         origin = repr((self._context.identity.peer, self._context.start, self._number, now))
         fit_id = sha256(origin.encode()).digest()[:ID_BYTES]
         poll = FitPoll(
             number=self._number,
             id=fit_id,
             model=self._model,
-            entries=self._ledger.entries,
+            entries=self._subject.entries,
             counts=counts,
             layer=b"",
             wait_ms=WAIT_MS_MAX,
@@ -387,7 +487,7 @@ class Refit:
 
     def _measure_job(self, fit: Fit, *, is_applied: bool) -> MeasureLayer | None:
         poll = fit.poll
-        sends = self.obstacle not in (RefitObstacle.OFF, RefitObstacle.DROPS_ROUNDS)
+        sends = self.obstacle not in _SILENT
         job = MeasureLayer(layer=poll.layer, question=fit.question, sends=sends)
         held = (poll.model, poll.is_training)
         if held == self._held or not (sends or poll.is_training):
@@ -398,13 +498,13 @@ class Refit:
         return replace(job, cut=cut)
 
     def _cut_for(self, poll: FitPoll) -> ModelCut | None:
-        position = self._ledger.next_position
+        position = self._subject.position
         if poll.model == self._model:
             return ModelCut(position=position, is_copied=poll.is_training)
         if not poll.is_training:
             return None
         entries_max = BEYOND_ROUNDS_MAX * self._occasions.round_entries
-        beyond = entries_beyond(self._ledger, poll, entries_max=entries_max)
+        beyond = self._subject.entries_beyond(poll, entries_max=entries_max)
         if beyond is None:
             return None
         return ModelCut(position=position, beyond=beyond, is_copied=True)
@@ -415,7 +515,7 @@ class Refit:
         self._held = None
         rounds = self._rounds
         return self.serving.take_job(
-            ModelCut(position=self._ledger.next_position, is_copied=not rounds.pace.has_end),
+            ModelCut(position=self._subject.position, is_copied=not rounds.pace.has_end),
             expires_at=self._occasions.copy_expires_at,
             is_checked=rounds.may_keep_model,
         )

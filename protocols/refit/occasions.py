@@ -5,6 +5,7 @@
 | the end of an epoch, or of the run | the current one | until the next update |
 | a rest in an open-ended run | the current one | until the next refit |
 | every few rounds of such a run, if the members' data differ | that of one moment | likewise |
+| each quarter of a planned run, if they differ | likewise | only if members stay away |
 
 Each member waits a random time first, so that even a large swarm has few rival leaders.
 """
@@ -16,7 +17,7 @@ from typing import Protocol
 from p2pnode.protocols.api.jobs import PooledStatistics
 from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.learning_mode import ModeContext
-from p2pnode.protocols.ledger.ledger import Ledger
+from p2pnode.protocols.refit.subject import Subject
 
 END_S = 0.1  # The members' last updates may still be on their way.
 REST_S = 1.0
@@ -24,17 +25,26 @@ REST_S = 1.0
 AGE_FRACTION = 1 / 4
 ROUNDS_MIN = 8
 ROUNDS_MAX = 64
-MISSES_MAX = 3  # Each refit in a row that keeps no layer doubles that interval.
+MISSES_MAX = 3  # Each refit in a row that changes nothing doubles that interval.
+PLAN_PARTS = 4
+PLAN_WAIT = 0.005  # The unit of the random wait, as a fraction of the plan.
 LIFETIME_INTERVALS = 2  # After these, a fitted model is given up even without a new one.
 
 
 class Rounds(Protocol):
     """What a refit reads of `rounds.Rounds`."""
 
-    pace: Pace
-    statistics: PooledStatistics
-    is_paused: bool
-    has_finished: bool
+    @property
+    def pace(self) -> Pace: ...
+
+    @property
+    def statistics(self) -> PooledStatistics: ...
+
+    @property
+    def is_paused(self) -> bool: ...
+
+    @property
+    def has_finished(self) -> bool: ...
 
     @property
     def authors(self) -> int: ...
@@ -53,15 +63,17 @@ class Occasions:
     """Applies the rules in the module docstring for one member."""
 
     def __init__(
-        self, ledger: Ledger, rounds: Rounds, context: ModeContext, *, update_entries: int
+        self, subject: Subject, rounds: Rounds, context: ModeContext, *, update_entries: int
     ) -> None:
-        self._ledger = ledger
+        self._subject = subject
         self._rounds = rounds
         self._context = context
         self._update_entries = update_entries
         self._changed_at = context.now
-        self._fitted_entries = ledger.entries
+        self._fitted_entries = subject.entries
         self._misses = 0
+        self._position = 0.0  # This member's fraction of its plan.
+        self._fitted_position = 0.0
         self._draw = 0.0
         self.on_fit_begun(b"")
 
@@ -74,21 +86,27 @@ class Occasions:
         """Record that there is another shared model."""
         self._changed_at = now
 
+    def on_trained(self, steps: int) -> None:
+        """Record this member's number of steps."""
+        if plan := self._rounds.pace.plan:
+            self._position = max(self._position, steps / plan)
+
     def on_fit_begun(self, fit: bytes) -> None:
         """Begin the interval again, with another random wait."""
         digest = sha256(self._context.identity.peer + fit).digest()
         self._draw = int.from_bytes(digest[:4]) / (1 << 32)
-        self._fitted_entries = self._ledger.entries
+        self._fitted_entries = self._subject.entries
+        self._fitted_position = self._position
 
-    def on_result(self, *, has_layer: bool) -> None:
+    def on_result(self, *, is_useful: bool) -> None:
         """Record the end of a refit."""
-        self._misses = 0 if has_layer else min(MISSES_MAX, self._misses + 1)
+        self._misses = 0 if is_useful else min(MISSES_MAX, self._misses + 1)
 
     @property
     def copy_expires_at(self) -> int:
         """The number of ledger entries from which a model that is fitted now is too old."""
         rounds = LIFETIME_INTERVALS * (self._interval_rounds + math.log1p(self._members))
-        return self._ledger.entries + int(rounds * self.round_entries)
+        return self._subject.entries + int(rounds * self.round_entries)
 
     @property
     def _is_at_rest(self) -> bool:
@@ -108,16 +126,25 @@ class Occasions:
     def is_interval_over(self) -> bool:
         """True if this member would lead a refit while training goes on."""
         rounds = self._rounds
-        if rounds.pace.has_end or rounds.is_paused:
+        if rounds.is_paused or (rounds.pace.has_end and not rounds.pace.plan):
             return False
         if rounds.statistics.values and not rounds.statistics.is_frozen:
             return False  # They would change under the fitted model.
+        if rounds.pace.plan:
+            return self._is_part_over
         due = self._interval_rounds * (1 << self._misses) + self._wait
-        return self._ledger.entries - self._fitted_entries >= due * self.round_entries
+        return self._subject.entries - self._fitted_entries >= due * self.round_entries
+
+    @property
+    def _is_part_over(self) -> bool:
+        """A refit at the end of an epoch shortly before counts too."""
+        parts = math.floor(PLAN_PARTS * (self._position - PLAN_WAIT * self._wait))
+        is_recent = PLAN_PARTS * self._fitted_position > parts - 0.5
+        return 0 < parts < PLAN_PARTS and not is_recent
 
     @property
     def _interval_rounds(self) -> float:
-        age = self._ledger.entries / self.round_entries
+        age = self._subject.entries / self.round_entries
         return min(ROUNDS_MAX, max(ROUNDS_MIN, AGE_FRACTION * age))
 
     @property

@@ -14,7 +14,7 @@ from typing import Self
 
 import numpy as np
 
-from p2pnode.protocols.api.refit import FittedLayer, RefitReport
+from p2pnode.protocols.api.refit import WHOLE_MODEL, FittedLayer, RefitReport
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.learning_mode import ModeContext
@@ -85,6 +85,11 @@ class Result:
         return bool(self.body.layer.weight)
 
     @property
+    def is_whole(self) -> bool:
+        """True if it holds a kept model."""
+        return self.body.layer.weight == WHOLE_MODEL
+
+    @property
     def rank(self) -> tuple[bool, int, bytes]:
         """The higher of two results for one model counts."""
         return self.has_layer, self.body.number, self.id
@@ -130,8 +135,8 @@ class Results:
 
     def follow_model(self, model: bytes) -> None:
         """Record that this member has another shared model."""
+        self.is_final &= model == self._model
         self._model = model
-        self.is_final = False
 
     def offer(self, result: Result, now: float) -> None:
         """Take the result of a refit, unless there is a better one for this member's model."""

@@ -27,7 +27,7 @@ from p2pnode.protocols.refit.messages import (
     Payload,
     send_payload,
 )
-from p2pnode.protocols.refit.sums import Sums, unpack_coarse
+from p2pnode.protocols.refit.sums import Sums
 from p2pnode.protocols.wire.fields import malformed
 from p2pnode.protocols.wire.identity import PeerId
 
@@ -212,7 +212,7 @@ class Tree:
             return payload
         try:
             if piece.kind is Payload.QUESTION:
-                unpack_coarse(payload)
+                Sums.unpack(payload)
                 self.ask(fit, payload, turn)
                 return None
             fit.awaited.remove(peer)

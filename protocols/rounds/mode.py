@@ -19,6 +19,7 @@ from typing import get_args
 from p2pnode.protocols.aggregation.member import Aggregation
 from p2pnode.protocols.aggregation.messages import Part, SignedPoll
 from p2pnode.protocols.api.events import (
+    AcceptChange,
     Adopted,
     Applied,
     Event,
@@ -34,15 +35,7 @@ from p2pnode.protocols.api.events import (
     StepsTaken,
     SumSaved,
 )
-from p2pnode.protocols.api.jobs import (
-    Adopt,
-    Inspect,
-    MeasureLayer,
-    SaveSum,
-    SolveLayer,
-    UseLayer,
-    Verdict,
-)
+from p2pnode.protocols.api.jobs import Adopt, Inspect, SaveSum, Verdict
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
@@ -56,6 +49,7 @@ from p2pnode.protocols.ledger.settings import (
 )
 from p2pnode.protocols.refit.member import Refit
 from p2pnode.protocols.refit.messages import FitPiece, RefitMessage
+from p2pnode.protocols.refit.subject import LedgerSubject
 from p2pnode.protocols.replication.events import BatchAdded, HistoryReplaced
 from p2pnode.protocols.replication.messages import LedgerMessage, SignedBatches
 from p2pnode.protocols.replication.replicator import Replicator
@@ -122,7 +116,13 @@ class LedgerMode(LearningMode):
         )
         self.refit: Refit | None = None
         if isinstance(settings, SparseSettings):
-            self.refit = Refit(self.ledger, self.rounds, settings, context)
+            self.refit = Refit(
+                LedgerSubject(self.ledger),
+                self.rounds,
+                context,
+                is_on=settings.refit and settings.check_labels,
+                update_entries=settings.entries_per_round,
+            )
         self.jobs = SumJobs(
             self.replicator,
             self.rounds,
@@ -177,25 +177,15 @@ class LedgerMode(LearningMode):
                 replicator.on_rolled_back(turn)
                 self.rounds.on_local_event(event)
             case LayerMeasured() | LayerSolved() | LayerUsed() | RefitWanted():
-                self._on_refit_event(event, turn)
+                assert self.refit is not None, "only `sparse` mode has these"
+                if not isinstance(event, RefitWanted):
+                    self.jobs.on_refit_job_done()
+                self.refit.on_event(event, turn)
             case _:
                 self.rounds.on_local_event(event)
+                if isinstance(event, AcceptChange) and self.refit is not None:
+                    self.refit.on_event(event, turn)
         self._advance(turn)
-
-    def _on_refit_event(self, event: Event, turn: Turn) -> None:
-        assert self.refit is not None, "only `sparse` mode has these"
-        match event:
-            case LayerMeasured():
-                self.jobs.finish(MeasureLayer)
-                self.refit.on_measured(event, turn)
-            case LayerSolved():
-                self.jobs.finish(SolveLayer)
-                self.refit.on_solved(event, turn)
-            case LayerUsed():
-                self.jobs.finish(UseLayer)
-                self.refit.serving.on_job_done()
-            case RefitWanted():
-                self.refit.on_wanted()
 
     def save(self, state: SavedState, now: float) -> SavedState:
         """Add the result of the latest refit."""
@@ -360,6 +350,8 @@ class LedgerMode(LearningMode):
         )
         aggregation = self.aggregation.status() if self.aggregation else None
         contributors = aggregation.contributors if aggregation else 0
+        refit = self.refit.status() if self.refit else None
+        is_replaced = refit is not None and (refit.is_used or refit.serves_earlier)
         has_fingerprint = any(jobs.fingerprinted)
         return LedgerStatus(
             ledger=ledger.digest.hex(),
@@ -388,7 +380,7 @@ class LedgerMode(LearningMode):
             compactions=ledger.compactions,
             participants=contributors or rounds.participants.count(self._now),
             aggregation=aggregation,
-            refit=self.refit.status() if self.refit else None,
+            refit=refit,
             conflicts=tuple(
                 Conflict(
                     peer_id=peer_text(peer),
@@ -401,7 +393,7 @@ class LedgerMode(LearningMode):
             adoptions=replicator.adoption.count,
             on_probation=tuple(map(peer_text, replicator.adoption.on_probation)),
             distrusted=tuple(map(peer_text, replicator.adoption.distrusted(self._now))),
-            keeps_model=rounds.verdict is Verdict.WORSE,
+            keeps_model=rounds.verdict is Verdict.WORSE and not is_replaced,
             received_entries=replicator.received_entries,
             batches=replicator.broadcast.new_batches,
             copies=replicator.broadcast.duplicates,

@@ -20,6 +20,7 @@ from p2pnode.protocols.api.jobs import (
     LedgerJob,
     MeasureLayer,
     PooledStatistics,
+    RefitJob,
     RollBack,
     SaveSum,
     StepsTaken,
@@ -199,6 +200,11 @@ class SumJobs:
     def on_applied(self) -> None:
         """Finish an `Apply` job."""
         self._applied_statistics = self.finish(Apply).statistics or self._applied_statistics
+
+    def on_refit_job_done(self) -> None:
+        """Finish a job of the refit."""
+        assert isinstance(self._job, RefitJob), f"got a refit's result while running {self._job}"
+        self._job = None
 
     def on_trained(self, result: StepsTaken, now: float) -> None:
         """Record a trainer's steps. Their entries are already in the sum."""

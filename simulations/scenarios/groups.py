@@ -117,7 +117,7 @@ class Learning:
     min_members: int = number(0, "With steps: the quorum. 0: all initial nodes.")
     patience_s: float = as_in_daemon("patience_s", "With steps: the wait for a failed node.")
     outer_step: str = one_of(OUTER_STEPS, "As the daemon's `sparse.outer_step`.")
-    refit: bool = key(True, "As the daemon's `sparse.refit`.")
+    refit: bool = key(True, "As the daemon's.")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -38,7 +38,7 @@ from p2pnode.protocols.api.events import (
     SaveRequested,
     Tick,
 )
-from p2pnode.protocols.api.jobs import LedgerJob, PooledStatistics, StepsTaken
+from p2pnode.protocols.api.jobs import LedgerJob, PooledStatistics, RefitJob, StepsTaken
 from p2pnode.protocols.api.saved_state import encode_saved_state
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.encoding.tensors import State
@@ -57,7 +57,7 @@ from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.observer import Observer
 from p2pnode.simulations.training.learners import Learners
-from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
+from p2pnode.simulations.training.ledger_jobs import APPLY_S, SimulatedLedgerJobs
 from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.trainers import Trainers
 
@@ -233,6 +233,9 @@ class SimulatedNode:
             case StatisticsPooled(statistics):
                 self.statistics = statistics
                 environment.trainers.use_statistics(self.index, statistics)
+            case _ if isinstance(effect, RefitJob) and self.ledger_jobs is None:
+                result = environment.trainers.refit(self.index, effect)
+                self._world.after(APPLY_S, lambda: self.handle(result()))
             case _ if isinstance(effect, LedgerJob):
                 self._start_ledger_job(effect)
             case AppendLedger() | TrimLedger() if self.ledger_jobs is not None:

@@ -17,9 +17,11 @@ from p2pnode.protocols.api.phases import EndReason, Phase
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.core.status import CoreStatus
+from p2pnode.protocols.modes import UserMode
 from p2pnode.protocols.records.label_mode import LabelSettings
 from p2pnode.protocols.records.presence import PresenceSettings
 from p2pnode.protocols.records.running_statistics import RunningStatisticsSettings
+from p2pnode.protocols.refit.final_mode import FinalRefitSettings
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.rounds.planned.status import ProgressStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
@@ -164,6 +166,10 @@ class SimulatedSwarm:
             modes.append(PresenceSettings(f"node {index}"))
         if has_records := self._scenario.is_planned and self._scenario.with_ledger:
             modes.append(self._progress_settings(index))
+        if self._scenario.refit and not (
+            self._scenario.with_ledger or isinstance(self._mode, UserMode)
+        ):
+            modes.append(FinalRefitSettings(sends=index not in self.without_data))
         if has_records and self._scenario.mode == "sparse":
             modes.append(LabelSettings())
         if node.ledger_jobs is not None and (channels := node.ledger_jobs.model.learner.channels):
@@ -212,7 +218,7 @@ class SimulatedSwarm:
         plan = self._environment.trainers.plan(index)
         pace = Pace(plan=plan, steps_max=0 if index in self.without_data else plan or math.inf)
         if self._have_all_stopped and index not in self.byzantine:  # Attackers go on.
-            return replace(pace, end_reason=EndReason.DONE, have_all_stopped=True)
+            return replace(pace, end_reason=EndReason.DONE, has_end=True, have_all_stopped=True)
         return pace
 
     def _progress_settings(self, index: int) -> ProgressSettings:

@@ -18,7 +18,8 @@ from p2pnode.learning.forward import holding
 from p2pnode.learning.models import ModelsLearner
 from p2pnode.learning.privacy.budget import Budget
 from p2pnode.learning.running_statistics import RunningStatistics
-from p2pnode.protocols.api.jobs import Merge, Merged, PooledStatistics
+from p2pnode.protocols.api.events import RefitEvent
+from p2pnode.protocols.api.jobs import Merge, Merged, PooledStatistics, RefitJob
 from p2pnode.protocols.encoding.base import Encoding
 from p2pnode.protocols.encoding.tensors import Model, Schema, State, state_of
 from p2pnode.protocols.merging.base import ModelReader
@@ -121,9 +122,13 @@ class GossipModel:
         """Serve the model with these running statistics."""
         self._host.statistics.receive(pooled)
 
-    def pooled_buffers(self) -> State:
-        """Return the buffers in which the served model differs from the one in training."""
-        return self._host.statistics.pooled_buffers()
+    def refit(self, job: RefitJob) -> RefitEvent:
+        """Carry out a job of the refit."""
+        return self._learner.refitter.answer(job)
+
+    def served_changes(self) -> State:
+        """Return the tensors in which the served model differs from the one in training."""
+        return self._host.statistics.pooled_buffers() | self._learner.refitter.layer
 
     def restart(self, blob: bytes) -> None:
         """Continue from an encoded model, with a fresh optimizer and no history of merges."""

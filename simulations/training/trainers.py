@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
-from p2pnode.protocols.api.jobs import Merge, Merged, PooledStatistics
+from p2pnode.protocols.api.events import RefitEvent
+from p2pnode.protocols.api.jobs import Merge, Merged, PooledStatistics, RefitJob
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
@@ -48,7 +49,7 @@ class TrainerShard:
 
     def whole(self, row: int, blob: bytes) -> State:
         """Return an encoded model with all tensors, as the row's node would serve it."""
-        return self._learners.whole(row, blob) | self._models[row].pooled_buffers()
+        return self._learners.whole(row, blob) | self._models[row].served_changes()
 
     def evaluate(self, row: int, blob: bytes) -> Score:
         """Score an encoded model on the test data."""
@@ -108,6 +109,10 @@ class Trainers:
 
     def use_statistics(self, node: int, pooled: PooledStatistics) -> None:
         self._start("call_model", node, "use_statistics", pooled)()
+
+    def refit(self, node: int, job: RefitJob) -> Callable[[], RefitEvent]:
+        """Start a job of the refit, and return a function that waits for it."""
+        return self._start("call_model", node, "refit", job)
 
     def restart(self, node: int, blob: bytes) -> None:
         self._start("call_model", node, "restart", blob)()

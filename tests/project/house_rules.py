@@ -73,8 +73,9 @@ _LEDGER = ("entries", "logs", "parameters", "has_published", "copy_s")
 MODEL_STATE_OWNERS = {
     "protocols/core/core.py": ("privacy", "pace"),  # The pace only without a `ProgressMode`.
     "protocols/gossip/local_model.py": ("digest", "size", "age", "steps", "sequence"),
-    "protocols/gossip/rounds.py": _END,
-    "protocols/modest/mode.py": _END,
+    "protocols/gossip/rounds.py": (*_END, "is_apart"),
+    "protocols/modest/mode.py": (*_END, "is_apart"),
+    "protocols/refit/final_mode.py": ("refit_digest",),
     "protocols/pausing.py": _END,
     "protocols/rounds/mode.py": (*_END, *_LEDGER),
     "protocols/rounds/planned/mode.py": ("pace", "routes", "satisfied"),

@@ -15,6 +15,7 @@ FINGERPRINTS = {
     4: "ed6d1d92e02c9de7",
     5: "1fec28ef962c5e34",
     6: "edb3ad29887dc5c7",
+    7: "b9a1caf0fa6b45ea",
 }
 
 # Other tests compare these files with the code.

@@ -19,7 +19,7 @@ import numpy as np
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.jobs import LedgerJob, Terms, Verdict
+from p2pnode.protocols.api.jobs import LedgerJob, Terms, UseLayer, Verdict
 from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, SavedState
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.settings import ScalarsSettings, SparseSettings
@@ -321,6 +321,8 @@ class LedgerNode(FakeNode):
                 return self.train(job)
             case fx.Fingerprint():
                 return APPLY_S, ev.Fingerprinted(trainer.state)
+            case UseLayer():
+                return APPLY_S, ev.LayerUsed()
             case fx.SaveSum(vector):
                 return CHECKPOINT_S, self._save_sum(vector)
             case fx.Inspect(digest):

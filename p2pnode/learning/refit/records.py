@@ -7,12 +7,13 @@ little noise, so that the columns don't span the features exactly.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha256
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnode.learning.refit.census import ClassScores
 from p2pnode.learning.refit.objective import (
     Doubles,
     Integers,
@@ -47,6 +48,12 @@ class Part:
             logits = logits + self.features @ change[:-1] + change[-1]
         log_probabilities = log_softmax(logits)
         return log_probabilities, -(self.targets * log_probabilities).sum(1)
+
+    def reweighted(self, factors: Floats | None) -> Part:
+        """Return the samples with a factor for each class's weights, if there are any."""
+        if factors is None:
+            return self
+        return replace(self, weights=self.weights * factors[self.labels])
 
     def sum_by_class(self, values: Floats | NDArray[np.bool] | float = 1.0) -> Floats:
         """Return the weighted sum of `values` for each class."""
@@ -100,12 +107,18 @@ class Records:
         self._variance = float(self.fitted.features.var(0).mean()) if len(fitted) else 0.0
         _, self._fitted_losses = self.fitted.evaluate(None)
         predictions, self._held_out_losses = self._held_out.evaluate(None)
-        self._hits = self._held_out.sum_by_class(predictions.argmax(1) == self._held_out.labels)
+        self._is_hit = predictions.argmax(1) == self._held_out.labels
 
-    def measure(self, change: Floats | None) -> Totals:
-        """Return this member's sums at a change of the layer, or for the first exchange."""
-        fitted = self.fitted
-        held_out = self._held_out
+    def score_classes(self) -> ClassScores:
+        """Return the scores of the model as it is."""
+        sum_by_class = self._held_out.sum_by_class
+        losses = sum_by_class(self._held_out_losses)
+        return ClassScores(sum_by_class(), losses, sum_by_class(self._is_hit))
+
+    def measure(self, change: Floats | None, factors: Floats | None = None) -> Totals:
+        """Return this member's sums for a `Question`, or without one for the first exchange."""
+        fitted = self.fitted.reweighted(factors)
+        held_out = self._held_out.reweighted(factors)
         rng = self._rng(b"first" if change is None else change.tobytes())
         log_probabilities, fitted_losses = fitted.evaluate(change)
         errors = (np.exp(log_probabilities) - fitted.targets) * fitted.weights[:, None]
@@ -124,7 +137,7 @@ class Records:
             squared_gains=float(gains @ gains),
             weights=fitted.sum_by_class(),
             held_out_weights=held_out.sum_by_class(),
-            hits_before=self._hits,
+            hits_before=held_out.sum_by_class(self._is_hit),
             hits_after=held_out.sum_by_class(predictions.argmax(1) == held_out.labels),
             gradient=np.vstack([self._covered_sum(errors, rng), errors.sum(0)]),
             class_sums=class_sums,

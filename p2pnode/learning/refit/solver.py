@@ -52,10 +52,10 @@ class Quorum:
     members: int
     samples: int = 0
 
-    def is_met(self, totals: Totals) -> bool:
-        """Return True if the sums can stand for all of them."""
-        missing = max(2, self.members) - round(totals.members)
-        has_most_samples = float(totals.weights.sum()) >= SHARE_KEPT_MIN * self.samples
+    def is_met(self, members: int, samples: float) -> bool:
+        """Return True if this many can stand for all of them."""
+        missing = max(2, self.members) - members
+        has_most_samples = samples >= SHARE_KEPT_MIN * self.samples
         return missing <= (self.members // MEMBERS_PER_MISSING if has_most_samples else 0)
 
 
@@ -119,6 +119,7 @@ class Solver:
         quorum: Whose sums are needed.
         has_bias: Whether the layer's bias may change.
         relative_gain_min: The fraction of the held-out loss that a layer must save.
+        exchanges: How many it has taken to get `first`.
     """
 
     def __init__(
@@ -129,13 +130,14 @@ class Solver:
         *,
         has_bias: bool,
         relative_gain_min: float = 0.0,
+        exchanges: int = 1,
     ) -> None:
         self._first = first
         self._quorum = quorum
         self._members = round(first.members)
-        self._lacks_members = not quorum.is_met(first)
+        self._lacks_members = not quorum.is_met(self._members, float(first.weights.sum()))
         self._relative_gain_min = relative_gain_min
-        self._exchanges = 1
+        self._exchanges = exchanges
         self._lacking = np.flatnonzero(~((first.weights > 0) & (first.held_out_weights > 0)))
         self._best: tuple[Totals, Floats] | None = None
         self._harmed: Integers = np.zeros(0, np.intp)
@@ -197,6 +199,12 @@ class Solver:
         after = _in_units(totals.held_out_loss - totals.gain, totals)
         return RefitReport(RefitOutcome.KEPT, members, before, after), change
 
+    @property
+    def accuracy(self) -> float:
+        """Of the layer that `conclude` has chosen, on the held-out samples."""
+        totals = self._first if self._best is None else self._best[0]
+        return float(totals.hits_after.sum() / totals.held_out_weights.sum())
+
     def _point_at(self, position: Floats, totals: Totals) -> _Point:
         weight = float(totals.weights.sum())
         gradient = self._whitening.gradient_of(totals.gradient / weight)
@@ -227,7 +235,8 @@ class Solver:
         first = self._first.weights
         least = SHARE_KEPT_MIN * first / first.sum() * totals.weights.sum()
         has_classes = (totals.weights >= least).all() and (totals.held_out_weights > 0).all()
-        return bool(has_classes) and self._quorum.is_met(totals)
+        has_quorum = self._quorum.is_met(round(totals.members), float(totals.weights.sum()))
+        return bool(has_classes) and has_quorum
 
     def _evaluate(self, totals: Totals) -> None:
         self._has_gained |= totals.gain > 0

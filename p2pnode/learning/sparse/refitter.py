@@ -1,82 +1,57 @@
-"""Answer a node's jobs for a refit, and serve the model with the fitted layer.
+"""Refit the last layer of a ledger's sum, and choose between the fitted and the kept model."""
 
-That layer stays beside the sum. So it never becomes an update, and training never sees it. No
-failure in here may end the training: the member then just sends no sums.
-"""
-
-import logging
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass, field
 from hashlib import sha256
 
-import numpy as np
-import torch
-
-from p2pnode.learning.hooks.last_layer import NamedLayer
 from p2pnode.learning.host import Host
-from p2pnode.learning.refit.objective import read_objective
-from p2pnode.learning.refit.observing import RefitSource, to_array
-from p2pnode.learning.refit.records import Records
-from p2pnode.learning.refit.solver import Quorum, Solver
-from p2pnode.learning.refit.totals import Totals
-from p2pnode.learning.scoring.guard import SEVERE_REGRESSION
+from p2pnode.learning.refit.census import Census, Memory
+from p2pnode.learning.refit.observing import RefitSource
+from p2pnode.learning.refit.refitter import (
+    LAST_SAMPLES_MIN,
+    Refitter,
+    Snapshot,
+    Work,
+    pack_whole_model,
+    unpack_layer,
+)
+from p2pnode.learning.refit.solver import Quorum
+from p2pnode.learning.scoring.guard import SEVERE_REGRESSION, ModelGuard
 from p2pnode.learning.scoring.scorer import Scorer, regression
 from p2pnode.learning.sparse.authors import Authors
+from p2pnode.learning.sparse.keeper import Keeper
 from p2pnode.learning.sparse.live_model import LiveModel
-from p2pnode.protocols.api.jobs import (
-    LayerMeasured,
-    LayerSolved,
-    LayerUsed,
-    MeasureLayer,
-    RefitJob,
-    SolveLayer,
-    UseLayer,
+from p2pnode.learning.sparse.vote import DriftVote
+from p2pnode.protocols.api.jobs import LayerSolved, LayerUsed, SolveLayer, UseLayer
+from p2pnode.protocols.api.refit import (
+    WHOLE_MODEL,
+    ModelCut,
+    RefitObstacle,
+    RefitOutcome,
+    RefitReport,
 )
-from p2pnode.protocols.api.refit import LAYER_ID_BYTES, FittedLayer, ModelCut, RefitObstacle
 from p2pnode.protocols.encoding.streamed import StreamedModel, sources_of
-from p2pnode.protocols.encoding.tensors import Model, State
-from p2pnode.protocols.refit.sums import Floats, Sums, unpack_coarse
+from p2pnode.protocols.encoding.tensors import Model
 
 # A member observes a fraction of the samples on which it has trained since the last refit, within
 # these limits. A forward pass takes about a quarter of a step.
 SAMPLES_MIN = 1024
 SAMPLES_MAX = 4096
 OBSERVED_FRACTION = 1 / 3
-LAST_SAMPLES_MIN = 2048  # For a model that is likely to be the last. That gains about a point.
-LAGGING_GAIN_MIN = 0.1  # Of the loss, for a model that is served while training goes on.
-
-log = logging.getLogger(__name__)
+_WITHOUT_LAYER = (RefitOutcome.NO_GAIN, RefitOutcome.HARMS_CLASSES)
 
 
-@dataclass(frozen=True, slots=True)
-class _Snapshot:
-    """A shared model. Unless it is a copy, it is valid only for one `version` of the sum."""
-
-    weights: Model
-    version: int | None
-    statistics: bytes = field(repr=False)
-
-
-@dataclass(slots=True)
-class _Work:
-    """This member's state in the refits of one model."""
-
-    snapshot: _Snapshot
-    is_awaited: bool = False  # The node waits for the script to observe.
-    obstacle: RefitObstacle | None = None  # None until it has observed.
-    records: Records | None = None
-    solver: Solver | None = None
-
-
-class Refitter:
-    """Carries out a `RefitJob`.
+class SparseRefitter(Refitter):
+    """The `Refitter` of a `SparseLearner`.
 
     Args:
         host: Observes the samples, and holds the copy of a large model.
         model: The sum.
         authors: Knows this member's averaging weight, and who else has trained.
         scorer: Checks a peer's layer on local data.
+        guard: May have a good model to check it against.
+        keeper: Gets the model of each refit.
+        vote: Knows whether the members' data differ.
         find_obstacle: Returns what is known to keep this member from sending sums.
     """
 
@@ -87,233 +62,170 @@ class Refitter:
         *,
         authors: Authors,
         scorer: Scorer,
+        guard: ModelGuard,
+        keeper: Keeper,
+        vote: DriftVote,
         find_obstacle: Callable[[], RefitObstacle],
     ) -> None:
+        super().__init__()
         self._host = host
         self._model = model
         self._authors = authors
         self._scorer = scorer
-        self._find_obstacle = find_obstacle
-        self._work: _Work | None = None
-        self._served: _Snapshot | None = None
-        self._served_layer = FittedLayer()
+        self._guard = guard
+        self._keeper = keeper
+        self._vote = vote
+        self._find_known_obstacle = find_obstacle
+        self._fitted: Snapshot | None = None
+        self._fitted_names: list[str] = []
+        self._fitted_id = b""
+        self._is_whole = False
         self._observed_at = 0  # In trained samples.
-
-    def answer(self, job: RefitJob) -> LayerMeasured | LayerSolved | LayerUsed:
-        """Return the job's result."""
-        with np.errstate(all="ignore"):  # Peers choose the numbers, and each result is checked.
-            match job:
-                case MeasureLayer():
-                    return self._measure(job)
-                case SolveLayer():
-                    return self._solve(job)
-                case UseLayer():
-                    self._use(job)
-                    return LayerUsed()
 
     @property
     def weights(self) -> Model | None:
-        """The model with the fitted layer, if there is one. See `Learner.shared_weights`."""
-        served = self._served
-        return served.weights if served is not None and self._is_valid(served) else None
+        """The model to serve instead of the sum, if any. See `Learner.shared_weights`.
+
+        The members of a planned run must have the same, so they get a kept model as a result.
+        """
+        if self._fitted is not None and self._is_fitted:
+            return self._fitted.weights
+        return None if self._authors.is_planned else self._keeper.preferred
 
     @property
     def layer_id(self) -> bytes:
-        """Identifies the values of that layer, or is empty."""
-        return b"" if self.weights is None else sha256(self._served_layer.values).digest()
+        """Identifies the values of the fitted layer, or is empty."""
+        return self._fitted_id if self._is_fitted else b""
 
     @property
     def names(self) -> list[str]:
         """The names of that layer's tensors."""
-        layer = FittedLayer() if self.weights is None else self._served_layer
-        return [name for name in (layer.weight, layer.bias) if name]
+        return self._fitted_names if self._is_fitted else []
 
     @property
-    def is_awaited(self) -> bool:
-        """True if the thread that takes the steps must call `observe`."""
-        return self._work is not None and self._work.is_awaited
+    def is_whole(self) -> bool:
+        """True if a member's kept model has replaced all tensors."""
+        return self._is_whole and self._is_fitted
 
-    def observe(self) -> None:
-        """Run the model of the refit on this member's samples."""
-        work = self._work
-        source = self._host.refit_source
-        if work is None or work.obstacle is not None or source is None:
-            return
-        work.is_awaited = False
-        work.obstacle = RefitObstacle.NONE
-        if not self._is_valid(work.snapshot):
-            return
-        try:
-            with np.errstate(all="ignore"):
-                work.obstacle = self._make_records(work, source)
-        except Exception:  # It runs the user's code, and may lack memory.
-            log.debug("could not observe the samples for a refit", exc_info=True)
-            work.obstacle = RefitObstacle.NO_INPUTS
+    @property
+    def _is_fitted(self) -> bool:
+        return self._fitted is not None and self._is_valid(self._fitted)
 
     # The model
 
-    def _take_snapshot(self, cut: ModelCut) -> _Snapshot | None:
+    def _take_snapshot(self, cut: ModelCut) -> Snapshot | None:
         model = self._model
         weights = model.view(model.shared_parameters)
         statistics = self._host.statistics.pooled.values
         if not cut.is_copied:
-            return None if cut.beyond else _Snapshot(weights, model.version, statistics)
+            return None if cut.beyond else Snapshot(weights, model.version, statistics)
         with ExitStack() as stack:
             for entries in reversed(cut.beyond):
                 stack.enter_context(model.without(entries))
-            return _Snapshot(self._host.stash(weights), None, statistics)
+            return Snapshot(self._host.stash(weights), None, statistics)
 
-    def _is_valid(self, snapshot: _Snapshot) -> bool:
+    def _is_valid(self, snapshot: Snapshot) -> bool:
         has_same_statistics = snapshot.statistics == self._host.statistics.pooled.values
         return has_same_statistics and snapshot.version in (None, self._model.version)
 
-    def _use(self, job: UseLayer) -> None:
-        snapshot = self._work.snapshot if self._work else None
-        self._work = None
-        self._served = None
-        if not (tensors := self._unpack(job.layer)):
-            return
-        if job.cut is not None:
-            snapshot = self._take_snapshot(job.cut)
-        if snapshot is None:
-            return
-        fitted = StreamedModel(sources_of(snapshot.weights) | tensors)
-        if not (job.is_checked and self._is_far_worse(fitted, snapshot.weights)):
-            self._served = _Snapshot(fitted, snapshot.version, snapshot.statistics)
-            self._served_layer = job.layer
+    def _use(self, job: UseLayer, work: Work | None) -> LayerUsed:
+        keeper = self._keeper
+        self._fitted = None
+        if job.releases_absent:
+            keeper.release()
+        is_earlier = job.outcome is RefitOutcome.EARLIER_IS_BETTER
+        if is_earlier and job.layer.weight != WHOLE_MODEL and keeper.weights is not None:
+            keeper.prefer()
+        elif job.layer.weight:
+            snapshot = self._take_snapshot(job.cut) if job.cut else work and work.snapshot
+            if snapshot is not None:
+                self._serve(job, snapshot)
+        elif job.outcome in _WITHOUT_LAYER and work is not None:
+            self._keep(work.snapshot)
+        elif job.outcome is not None and work is not None and work.kept_records is not None:
+            keeper.drop()  # It has lost the comparison.
+        return LayerUsed(prefers_kept=keeper.preferred is not None)
 
-    def _unpack(self, layer: FittedLayer) -> State:
-        """Return nothing unless the values fit the names, which any member can choose."""
-        names = [layer.weight, layer.bias] if layer.bias else [layer.weight]
-        shapes = {name: self._model.shapes.get(name) for name in names}
-        sizes = [shape.numel() for shape in shapes.values() if shape is not None]
-        if len(sizes) < len(names) or 4 * sum(sizes) != len(layer.values):
-            return {}
-        values = torch.from_numpy(np.frombuffer(layer.values, "<f4").astype(np.float32))
-        parts = zip(names, torch.split(values.to(self._model.device), sizes), strict=True)
-        return {name: part.view(self._model.shapes[name]) for name, part in parts}
+    def _serve(self, job: UseLayer, trained: Snapshot) -> None:
+        if not (tensors := unpack_layer(job.layer, self._model.shapes)):
+            return
+        on_device = {name: value.to(self._model.device) for name, value in tensors.items()}
+        weights = StreamedModel(sources_of(trained.weights) | on_device)
+        if job.is_checked and self._is_far_worse(weights, self._guard.kept or trained.weights):
+            return
+        fitted = Snapshot(weights, trained.version, trained.statistics)
+        if job.outcome is RefitOutcome.KEPT:
+            self._keep(fitted)
+        if fitted.version is not None or not self._authors.is_planned:
+            self._fitted = fitted
+            self._fitted_names = list(tensors)
+            self._is_whole = job.layer.weight == WHOLE_MODEL
+            self._fitted_id = sha256(job.layer.values).digest()
 
-    def _is_far_worse(self, fitted: Model, trained: Model) -> bool:
+    def _keep(self, snapshot: Snapshot) -> None:
+        if not (self._keeper.may_keep and self._is_valid(snapshot)):
+            self._keeper.drop()
+        elif snapshot.version is None:
+            self._keeper.keep(snapshot.weights)
+        else:
+            self._keeper.keep(self._host.stash(snapshot.weights))
+
+    def _is_far_worse(self, fitted: Model, other: Model) -> bool:
         validation = self._host.validation
         if validation is None or not (validation.has_losses and validation.is_cheap):
             return False
-        scores = self._scorer.score(trained, fitted)
+        scores = self._scorer.score(other, fitted)
         return scores is not None and regression(*scores) > SEVERE_REGRESSION
 
     # A member's sums
 
-    def _measure(self, job: MeasureLayer) -> LayerMeasured:
-        obstacle = self._find_obstacle()
-        source = self._host.refit_source
-        layer = source.layer if source and job.sends and obstacle is RefitObstacle.NONE else None
-        if job.cut is not None:
-            self._work = None  # First, because it may hold a copy.
-            is_needed = layer is not None or (job.cut.is_copied and bool(job.layer))
-            snapshot = self._take_snapshot(job.cut) if is_needed else None
-            self._work = None if snapshot is None else _Work(snapshot)
-        work = self._work
-        if work is None or source is None or layer is None or job.layer not in (b"", _id_of(layer)):
-            return LayerMeasured(obstacle=obstacle)
-        if source.is_immediate:
-            self.observe()
-        if work.obstacle is None:
-            work.is_awaited = True
-            return LayerMeasured(is_pending=True)
-        if not job.question:
-            work.solver = None
-        sums = b"" if work.records is None else _sums_at(work.records, job.question)
-        return LayerMeasured(sums=sums, layer=_id_of(layer), obstacle=work.obstacle)
+    @property
+    def _source(self) -> RefitSource | None:
+        return self._host.refit_source
 
-    def _make_records(self, work: _Work, source: RefitSource) -> RefitObstacle:
+    def _find_obstacle(self) -> RefitObstacle:
+        return self._find_known_obstacle()
+
+    def _count_samples(self, snapshot: Snapshot, source: RefitSource) -> int:
         trained = source.trained_samples
-        is_last = work.snapshot.version is not None and self._host.steps >= self._authors.plan
-        least = LAST_SAMPLES_MIN if is_last else SAMPLES_MIN
+        is_last = snapshot.version is not None and self._host.steps >= self._authors.plan
         count = int(OBSERVED_FRACTION * (trained - self._observed_at))
         self._observed_at = trained
-        weights = work.snapshot.weights
-        observed = source.observe(weights, min(SAMPLES_MAX, max(least, count)))
-        if not observed or source.layer is None:
-            is_known = source.obstacle is not RefitObstacle.NONE
-            return source.obstacle if is_known else RefitObstacle.FEW_SAMPLES
-        if (objective := read_objective([each.feedback for each in observed])) is None:
-            return RefitObstacle.OTHER_LOSS
-        features = np.concatenate([each.features for each in observed])
-        values = _values_of(source.layer, weights)
-        sizes = [len(each.features) for each in observed]
-        records = Records(
-            features,
-            features @ values[:-1] + values[-1],
-            objective,
-            is_validation=np.repeat([each.is_validation for each in observed], sizes),
-            samples=source.size or self._authors.samples or 1,
+        return min(SAMPLES_MAX, max(LAST_SAMPLES_MIN if is_last else SAMPLES_MIN, count))
+
+    def _own_weight(self, source: RefitSource) -> int:
+        return source.size or self._authors.samples or 1
+
+    def _rival(self) -> Model | None:
+        """Only a task has validation samples, on which a model can get worse with all members."""
+        source = self._source
+        may_decline = source is not None and source.is_immediate and not self._authors.is_planned
+        return self._keeper.weights if may_decline or self._keeper.misses_members else None
+
+    def _recall(self, work: Work) -> Memory:
+        return Memory(
+            census=self._keeper.census,
+            scores=None if work.kept_records is None else work.kept_records.score_classes(),
+            misses_members=self._keeper.misses_members,
+            is_released=self._keeper.is_released,
         )
-        if not (objective.is_verified and len(records.fitted.labels)):
-            return RefitObstacle.FEW_SAMPLES
-        work.records = records
-        return RefitObstacle.NONE
+
+    def _remember(self, census: Census) -> None:
+        self._keeper.remember(census)
 
     # The leader's steps
 
+    @property
+    def _has_drift(self) -> bool:
+        return self._vote.has_measured_drift
+
+    def _find_quorum(self, job: SolveLayer) -> Quorum:
+        return Quorum(*self._authors.count_recent())
+
     def _solve(self, job: SolveLayer) -> LayerSolved:
-        work = self._work
-        layer = self._host.refit_source.layer if self._host.refit_source else None
-        if work is None or work.records is None or layer is None:
+        if job.totals:
+            return super()._solve(job)
+        if (kept := self._keeper.preferred) is None or not self._keeper.is_small:
             return LayerSolved()
-        own = work.records.fitted
-        try:
-            features = own.features.shape[1]
-            totals = Totals.unpack(job.totals, features=features, classes=own.logits.shape[1])
-            if work.solver is None:
-                will_lag = work.snapshot.version is None  # Training goes on beside the copy.
-                gain_min = LAGGING_GAIN_MIN if will_lag else 0.0
-                quorum = Quorum(*self._authors.count_recent())
-                work.solver = Solver(
-                    own, totals, quorum, has_bias=bool(layer.bias), relative_gain_min=gain_min
-                )
-            else:
-                work.solver.update(totals)
-            if question := work.solver.ask():
-                return LayerSolved(question=question)
-            report, change = work.solver.conclude()
-        except ValueError, ArithmeticError:  # A member has sent absurd numbers.
-            log.debug("could not solve a refit", exc_info=True)
-            return LayerSolved()
-        if change is None:
-            return LayerSolved(report=report)
-        if not self._is_valid(work.snapshot):
-            return LayerSolved()
-        return LayerSolved(report=report, layer=_changed(layer, work.snapshot.weights, change))
-
-
-def _sums_at(records: Records, question: bytes) -> bytes:
-    """Return nothing if the question doesn't fit the layer, or if a sum overflows."""
-    try:
-        change = None
-        if question:
-            own = records.fitted
-            change = unpack_coarse(question).reshape(own.features.shape[1] + 1, own.logits.shape[1])
-        sums = records.measure(change).pack()
-        Sums.unpack(sums)
-    except ValueError:
-        return b""
-    return sums
-
-
-def _id_of(layer: NamedLayer) -> bytes:
-    return sha256(repr((layer.weight, layer.bias)).encode()).digest()[:LAYER_ID_BYTES]
-
-
-def _values_of(layer: NamedLayer, weights: Model) -> Floats:
-    """Return the trained layer in the form of a change; see `totals`."""
-    matrix = to_array(weights[layer.weight]).T
-    bias = weights[layer.bias] if layer.bias else layer.module.bias
-    return np.vstack([matrix, np.zeros_like(matrix[0]) if bias is None else to_array(bias)])
-
-
-def _changed(layer: NamedLayer, weights: Model, change: Floats) -> FittedLayer:
-    values = _values_of(layer, weights)
-    values += change[:, 1:] - change[:, :1] if values.shape[1] == 1 else change
-    parts = [values[:-1].T, values[-1]] if layer.bias else [values[:-1].T]
-    return FittedLayer(
-        layer.weight, layer.bias, np.concatenate(parts, axis=None, dtype="<f4").tobytes()
-    )
+        report = RefitReport(RefitOutcome.EARLIER_IS_BETTER)
+        return LayerSolved(report=report, layer=pack_whole_model(kept, self._model.shapes))

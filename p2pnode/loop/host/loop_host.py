@@ -48,6 +48,7 @@ class LoopHost(Host):
         self.refit_source = None if budget.is_private else loop.refit_source
         self.validation = None if budget.is_private else LoopValidation(loop, evaluate)
         self.adds_at_once = loop.ranks is None
+        self.has_local_layers = bool(loop.unshared.local_names)
         self.unshared = loop.unshared.copy()
         self._loop = loop
         self._budget = budget

@@ -22,6 +22,7 @@ from p2pnode.protocols.rounds.planned.status import MemberProgress
 from p2pnode.protocols.rounds.status import DepartureStatus
 from p2pnode.status.progress import SwarmProgress, contributions, describe_minority
 from p2pnode.status.refit import REMEDIES, describe_report
+from p2pnode.storage.exports import ServedModel
 from p2pnode.storage.runs import Run
 
 DELIVERY_S_MAX = 10.0  # Further time for the last updates to cross a slow link.
@@ -117,10 +118,12 @@ class Ending:
         self._wait_for(ApplyArrived())
 
     def explain_missing_refit(self) -> None:
-        """Say what has prevented a refit, if the members' data differ and it can be remedied."""
+        """Report an earlier model, or what has prevented a refit although the data differ."""
         learner = self._session.learner
         has_drift = learner.outer_step.has_drift or learner.outer_step.has_corrected
-        if not has_drift or learner.refitter.names:
+        if learner.served_model is ServedModel.LAST_COMPLETE:
+            notify("this is the last model that has seen all members' data, and not the latest")
+        if not has_drift or learner.refitter.weights is not None:
             return
         if learner.rounds.find_refit_obstacle() is RefitObstacle.NO_INPUTS:
             notify(

@@ -108,11 +108,18 @@ class TrainingProgress:
         self.is_paused = False
         self.version = ModelVersion()
         self.initial_steps = ready.steps
+        self._first_previous_run = ready.previous_run
         self.model_digest = ready.digest
         self.model_size = ready.size
         self.metrics = ModelMetrics()
         self.spent_s = {"learning": 0.0, "exchanging": 0.0}
         self.failures: dict[FailureKind, str] = {}
+
+    @property
+    def previous_run(self) -> str:
+        """The earlier run whose model answers `predict`, or an empty string."""
+        evaluation = self.metrics.evaluation
+        return self._first_previous_run if evaluation is None else evaluation.previous_run
 
     def model_metadata(self) -> dict[str, str]:
         """Return metadata for a model file. The training process adds the steps and the schema."""

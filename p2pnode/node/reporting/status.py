@@ -18,12 +18,14 @@ from p2pnode.network.traffic import Traffic
 from p2pnode.network.transport import Transport
 from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
+from p2pnode.node.first_model import has_training
 from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
 from p2pnode.node.reporting.reports import collect_report
 from p2pnode.node.reporting.visitors import collect_visitors
 from p2pnode.notices import printable
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import PrivacySpent
+from p2pnode.protocols.api.refit import RefitStatus
 from p2pnode.protocols.core.status import CoreStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.gossip.rounds import Phase
@@ -68,6 +70,7 @@ def collect_status(
     evaluations: EvaluationExchange | None,
     notice: RunNotice | None,
     is_rolled_back: bool,
+    has_answered: bool = False,
 ) -> NodeStatus:
     """Return a node's current status. `parts` is None until the node has started."""
     peer_id = peer_text(parts.identity.peer) if parts else None
@@ -95,6 +98,7 @@ def collect_status(
     report = collect_report(parts, uptime_s)
     status = replace(status, **asdict(report))
     status = _with_training(status, parts, driver, core, now)
+    status = replace(status, answers_untrained=has_answered and not has_training(core))
     status = _with_ledger(status, parts, core, now)
     status = _with_membership(status, parts, driver, core, now)
     status = _with_transport(status, parts.transport)
@@ -135,6 +139,8 @@ def _with_training(
         ),
         harmful=tuple(peer_text(peer) for peer in gossip.harmful),
         trainer=_trainer(parts, core),
+        previous_run=printable(parts.jobs.progress.previous_run),
+        refit=core.of(RefitStatus),
         holdup=find_holdup(progress, parts.config.data_dir, now),
         data_problem=metrics.trouble or None,
         worse_than_start=(metrics.evaluation and metrics.evaluation.worse_than_start) or None,
@@ -197,6 +203,7 @@ def _with_ledger(status: NodeStatus, parts: Components, core: CoreStatus, now: f
     return replace(
         status,
         ledger=ledger,
+        refit=ledger.refit,
         gradients=planned.gradients if planned else None,
         stepped_s=round(now - parts.jobs.ledger_jobs.stepped_at, 3),
         drift=parts.jobs.ledger_jobs.last_round.drift,

@@ -29,6 +29,7 @@ from p2pnode.protocols.records.presence import PresenceSettings
 from p2pnode.protocols.records.running_statistics import RunningStatisticsSettings
 from p2pnode.protocols.records.setup_mode import SetupSettings
 from p2pnode.protocols.records.statistics_mode import StatisticsSettings
+from p2pnode.protocols.refit.final_mode import FinalRefitSettings
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Digest
@@ -140,6 +141,8 @@ def plan_learning(
             may_drop=not entry.request.gradient_bytes,
         )
         modes += [setup, labels]
+    if not (has_ledger or isinstance(learning, UserMode)):
+        modes.append(FinalRefitSettings(sends=config.refit and not config.evaluate_only))
     if config.share_status:
         modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
     if ready.channels:

@@ -27,6 +27,7 @@ from p2pnode.learning.scalars import ScalarsLearner
 from p2pnode.protocols.encoding.tensors import Model, named_tensors, state_of
 from p2pnode.tasks.evaluation import Score, evaluate_module, find_nonfinite_samples, resolve_metric
 from p2pnode.tasks.runner.evaluation_sums import PredictionCollector
+from p2pnode.tasks.runner.predecessor import Predecessor, is_better
 from p2pnode.tasks.runner.predictor import copy_for_numpy, numpy_dtype
 from p2pnode.tasks.runner.start_comparison import StartComparison
 from p2pnode.tasks.training.host import TaskHost
@@ -45,6 +46,9 @@ class ModelEvaluator:
         shared_names: The tensors that all members have in common.
         baseline: Trains a copy of the model that never exchanges anything, for comparison.
         heartbeat: Gets a beat after each batch.
+
+    Attributes:
+        predecessor: Answers `Predict`, until an evaluation finds the shared model to be better.
     """
 
     def __init__(
@@ -57,6 +61,7 @@ class ModelEvaluator:
         baseline: LocalSteps | None,
         heartbeat: Heartbeat,
     ) -> None:
+        self.predecessor: Predecessor | None = None
         self._learner = learner
         self._host = host
         self._data = data
@@ -88,6 +93,7 @@ class ModelEvaluator:
         samples = len(test) - len(test.left_out)
         sums = predictions.sums(loss=loss, count=samples)
         worse_than_start = self._compare_with_start((loss, metric), samples)
+        self._compare_with_predecessor((loss, metric))
         return Evaluation(
             test_loss=loss,
             test_metric=metric,
@@ -100,7 +106,21 @@ class ModelEvaluator:
             sums=tuple((name, tuple(values)) for name, values in sums.items()),
             model=digest,
             worse_than_start=worse_than_start,
+            previous_run=self.previous_run,
         )
+
+    @property
+    def previous_run(self) -> str:
+        """The label of the predecessor's run, or an empty string."""
+        return "" if self.predecessor is None else self.predecessor.run
+
+    def _compare_with_predecessor(self, score: Score) -> None:
+        old = self.predecessor
+        if old is None or not self._learner.has_seen(old.members):
+            return
+        is_share = resolve_metric(self._data.task).percent
+        if is_better(score, self._score(old.model), is_share=is_share):
+            self.predecessor = None
 
     def _compare_with_start(self, score: Score, samples: int) -> str:
         """Only `scalars` mode has no rule that drops or refuses harmful steps."""

@@ -5,7 +5,7 @@ No input ends the training process: whatever the model raises becomes a `ConfigE
 
 import torch
 from safetensors.torch import load, save
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, ErrorCode, invalid_sample
 from p2pnode.ipc.codec import PAYLOAD_BYTES_MAX
@@ -20,7 +20,7 @@ NUMPY_FLOATS = (torch.float16, torch.float32, torch.float64)
 
 
 class Predictor:
-    """Answers `Predict` with the weights that the model holds.
+    """Answers `Predict`.
 
     Args:
         data: The task. A `SampleBuffer` must still hold its example.
@@ -33,7 +33,7 @@ class Predictor:
         self._has_fixed_shape = has_fixed_shape
         self._example = data.train.take(range(min(NUM_TRIAL_SAMPLES, len(data.train)))).inputs
 
-    def predict(self, encoded: bytes) -> bytes:
+    def predict(self, encoded: bytes, model: nn.Module) -> bytes:
         """Return the outputs for one sample or a batch, or raise `ConfigError`."""
         if not isinstance(self._example, Tensor):
             raise _unsupported("takes", self._example)
@@ -43,7 +43,7 @@ class Predictor:
         self._check_shape(batch, given=inputs.shape)
         batch_size = evaluation_batch(self._task)
         parts = torch.split(self._converted(batch), batch_size)
-        outputs = torch.cat([self._forward(part) for part in parts])
+        outputs = torch.cat([self._forward(model, part) for part in parts])
         if outputs.nbytes > PAYLOAD_BYTES_MAX:
             raise invalid_sample("inputs", "the outputs are too large", "pass fewer samples")
         return save({ARRAY_KEY: outputs[0] if is_one_sample else outputs})
@@ -69,8 +69,7 @@ class Predictor:
             )
         return result
 
-    def _forward(self, batch: Tensor) -> Tensor:
-        model = self._task.model
+    def _forward(self, model: nn.Module, batch: Tensor) -> Tensor:
         try:
             with evaluating(model), autocast(self._task, self._device):
                 outputs = model(batch.to(self._device))

@@ -63,6 +63,7 @@ from p2pnode.tasks.runner.buffered_data import BufferedData
 from p2pnode.tasks.runner.checkpointer import Checkpointer
 from p2pnode.tasks.runner.evaluator import ModelEvaluator
 from p2pnode.tasks.runner.learners import learner_for, make_learner, may_use_gradients
+from p2pnode.tasks.runner.predecessor import SUCCEEDED_KEY, TASK_KEY, find_predecessor
 from p2pnode.tasks.runner.predictor import Predictor
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.tasks.training.dp_sgd import DpSgdSteps, make_steps, resolve_private
@@ -250,6 +251,9 @@ class TaskSession(Session):
         # A member that resumes is not compared again.
         self._setup = None if learner_type.has_local_model and not resumed.steps else Setup()
         self._restore_training_state(resumed)
+        self._task_name = settings.task
+        if resumed.checkpoint is None or not resumed.checkpoint.state.get(SUCCEEDED_KEY, True):
+            self._restore_predecessor(settings, directory)
         if resumed.checkpoint is None:
             self.warnings += swarm_buffers.notices()
         self.warnings += quantization_warnings(blobs.parent, frozen)
@@ -270,9 +274,11 @@ class TaskSession(Session):
                 return self.train_locally(request)
             case ReadWeights():
                 return self._evaluator.encode_weights(self._adaptation)
+            case Predict(inputs) if (old := self._evaluator.predecessor) is not None:
+                return self._predictor.predict(inputs, old.model)
             case Predict(inputs):
                 with self.host.holding(self.learner.shared_weights(), is_shared=True):
-                    return self._predictor.predict(inputs)
+                    return self._predictor.predict(inputs, self.data.task.model)
             case ReadSamples(added):
                 return self.read_samples(added)
             case DescribeLackOfProgress():
@@ -298,6 +304,7 @@ class TaskSession(Session):
             step_sizes="" if self.learner.uses_gradients else str(task.scalars),
             has_fixed_data=self.data.train.is_whole,
             setup=self._read_setup(),
+            previous_run=self._evaluator.previous_run,
         )
 
     def train(self, steps: int, age: int = 0) -> ModelTrained:
@@ -341,7 +348,29 @@ class TaskSession(Session):
         self._evaluator.export(path, metadata)
 
     def _collect_checkpoint(self) -> CheckpointContent:
-        return self._checkpointer.collect()
+        content = self._checkpointer.collect()
+        content.state[TASK_KEY] = self._task_name
+        content.state[SUCCEEDED_KEY] = self._evaluator.predecessor is None
+        return content
+
+    def _restore_predecessor(self, settings: TrainerSettings, directory: Path | None) -> None:
+        data = self.data
+        make_task = partial(
+            make,
+            shard=data.shard,
+            init_seed=settings.init_seed,
+            first_order=False,
+            directory=directory,
+            bootstrap=settings.bootstrap,
+        )
+        try:
+            old = find_predecessor(data.task, self._schema, self._directory, make_task=make_task)
+        except ConfigError as error:
+            self.warnings.append(str(error))
+            return
+        if old is not None:
+            old.model.to(data.device)
+            self._evaluator.predecessor = old
 
     def _read_setup(self) -> Setup | None:
         if self._setup is None and len(self.data.train):

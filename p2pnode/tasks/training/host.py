@@ -57,6 +57,7 @@ class TaskHost(Host):
             value for value in trained_parameters(local.model) if id(value) not in shared_ids
         ]
         self.names = frozenset(self._parameters)
+        self.has_local_layers = bool(self._local_layers)
         self.validation = signals.make_validation(self.holding)
         self.optimizers = OptimizerHook(local.model, self.names)
         self._last_layer = None if signals.is_private else LastLayer(local.model, self.names)

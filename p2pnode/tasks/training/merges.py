@@ -6,10 +6,12 @@ Trained tensors that peers do not receive are in no blob, so a copy of them is k
 import math
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 
 from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.model_files import load_state
-from p2pnode.learning.forward import remember
+from p2pnode.learning.forward import holding, remember
+from p2pnode.learning.hooks.last_layer import LastLayer
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.protocols.encoding.tensors import Model, State, parameters_of, state_of
 from p2pnode.protocols.merging.base import ModelReader
@@ -41,8 +43,14 @@ class TaskMerges:
         self._shared_names = frozenset(spec.name for spec in offered.schema.tensors)
         self._unshared_parameters = self._copy_unshared_parameters()
         self._undo_merge = ExitStack()
+        self._last_layer = LastLayer(local.model, self._shared_names)
+        self.refit_source = signals.make_refit_source(
+            self._last_layer, partial(holding, local.model), lambda: local.steps
+        )
 
     def learn(self, steps: int, age: int) -> tuple[State | None, float]:
+        if self.refit_source is not None:
+            self._last_layer.resume()
         self._local.advance(steps, age)
         loss = self._local.end_round()
         return self.shared() if math.isfinite(loss) else None, loss

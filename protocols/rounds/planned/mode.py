@@ -538,7 +538,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         """The shared model matters only to a member that waits for the end."""
         model = self._model
         is_waiting = self._has_end and not self._own.is_stepping
-        shared = (model.end_digest, model.statistics) if is_waiting else None
+        shared = (model.end_digest, model.refit_digest, model.statistics) if is_waiting else None
         return shared, model.has_finished, model.has_spent_budget
 
     # Decisions
@@ -732,7 +732,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
     def _have_all_stopped(self) -> bool:
         if not self._has_end or self._is_publishing:
             return False
-        return bool(self._model.end_digest) and not self._pacing.is_anyone_stepping
+        return self._model.may_end and not self._pacing.is_anyone_stepping
 
     @property
     def _has_anyone_finished(self) -> bool:
@@ -765,6 +765,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             plan=own.plan,
             longest_plan=pacing.longest_plan,
             members=self._count_members() if pacing.longest_plan else 0,
+            trainers=self._count_trainers() if has_end else 0,
             steps_max=self._steps_max,
             first_step=pacing.first_step,
             resume_step=pacing.resume_step,
@@ -786,6 +787,11 @@ class ProgressMode(RecordStore[ProgressRecord]):
         if self._settings.gradient_bytes:  # A member too many must not end the others' links.
             return min(members, self._context.limits.peers_max + 1)
         return members
+
+    def _count_trainers(self) -> int:
+        if self._settings.has_ledger:
+            return 0
+        return self._own.trains + sum(each.record.trains for each in self._attendance.expected)
 
     @property
     def _steps_max(self) -> float:

@@ -36,7 +36,7 @@ BATCH_SIZE = 16
 EPOCHS_MAX = 30
 GAIN_MIN = 0.02  # A smaller decrease of the loss counts as a plateau.
 # A refit would be the best model at once, and its forward passes would count as evaluations.
-CONFIG = ALONE | {"sparse.refit": False}
+CONFIG = ALONE | {"refit": False}
 
 
 def make_data(member: str, *, seed: int) -> tuple[Tensor, Tensor]:

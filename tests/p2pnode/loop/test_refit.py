@@ -4,7 +4,7 @@ import copy
 import io
 import math
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import p2pnode
 from p2pnode import ConfigError
-from p2pnode.learning.sparse.refitter import Refitter
+from p2pnode.learning.refit.refitter import Refitter
 from p2pnode.protocols.api.refit import RefitObstacle, RefitOutcome
 from p2pnode.status.refit import describe_refit
 from p2pnode.tasks.digits import digits
@@ -50,6 +50,8 @@ class Script:
     arguments: dict = field(default_factory=dict)
     configs: dict = field(default_factory=dict)  # By member.
     members: int = 2
+    groups: int = 2
+    ended_epochs: list = field(default_factory=list)  # Of all members.
     epochs: int = EPOCHS
     uses_epochs: bool = True
     tells_loss: bool = False
@@ -57,7 +59,9 @@ class Script:
 
     def __call__(self, machine):
         images, labels = digits(p2pnode.Shard(0, 1, 0)).train_data
-        rows = (labels % 2 == machine.index % 2).nonzero()[: BATCH * EPOCH_STEPS, 0]
+        rows = (labels % self.groups == machine.index % self.groups).nonzero()[
+            : BATCH * EPOCH_STEPS, 0
+        ]
         generator = torch.Generator().manual_seed(machine.index)
         data = TensorDataset(images[rows], labels[rows])
         loader = DataLoader(data, BATCH, shuffle=True, generator=generator)
@@ -80,6 +84,7 @@ class Script:
                     time.sleep(0.02)
                     swarm.step(loss)
                 copies.append(copy.deepcopy(model))
+                self.ended_epochs.append(machine.index)
                 self.after_epoch(model)
             status = swarm.status() if copies else None
         return Ending(model, copies, status, swarm.run)
@@ -160,7 +165,7 @@ def test_an_open_ended_loop_gets_it_from_time_to_time(tmp_path):
         assert min(map(accuracy, [*ending.copies[-10:], ending.model])) > GOOD_ACCURACY
 
 
-@pytest.mark.parametrize("setting", ["sparse.refit", "sparse.check_labels"])
+@pytest.mark.parametrize("setting", ["refit", "sparse.check_labels"])
 def test_a_setting_turns_it_off(tmp_path, setting):
     ann, bob = Script(configs={1: {setting: False}}).run(tmp_path)
     assert contents(ann.model) == contents(bob.model)
@@ -170,7 +175,7 @@ def test_a_setting_turns_it_off(tmp_path, setting):
 
 
 def test_no_layer_is_fitted_at_the_cost_of_a_member_that_sends_no_sums(tmp_path):
-    endings = Script(members=3, configs={2: {"sparse.refit": False}}, epochs=8).run(tmp_path)
+    endings = Script(members=3, configs={2: {"refit": False}}, epochs=8).run(tmp_path)
     assert any("the last layer stays as trained" in ending.printed for ending in endings)
     assert len({contents(ending.model) for ending in endings}) == 1
     assert not any(ending.refit.is_used for ending in endings)
@@ -337,3 +342,18 @@ def test_the_others_end_with_one_model_if_the_leader_dies(tmp_path, monkeypatch,
     endings = script.run(tmp_path, kill_leader)
     assert len(endings) == 3
     assert len({contents(ending.model) for ending in endings}) == 1
+
+
+@pytest.mark.parametrize("uses_epochs", [True, False], ids=["epochs", "plain"])
+def test_the_final_model_has_the_classes_of_a_member_that_never_returns(tmp_path, uses_epochs):
+    arguments = {"min_members": 2, "patience_s": 3}
+    script = Script(members=3, groups=3, epochs=16, uses_epochs=uses_epochs, rate=0.02)
+    script = replace(script, arguments=arguments)
+
+    async def kill_one(lab):
+        await lab.until(lambda: len(script.ended_epochs) >= 3 * 11)
+        lab.machines[2].kill()
+
+    endings = script.run(tmp_path, kill_one)
+    assert_one_good_model([each.model for each in endings])
+    assert all("has seen all members' data" in each.printed for each in endings)

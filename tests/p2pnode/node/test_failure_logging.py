@@ -67,7 +67,7 @@ async def test_keeps_logging_alerts_after_an_internal_error(
 def test_logs_a_training_failure_that_an_earlier_one_hides(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    ready: Any = SimpleNamespace(is_private=False, steps=0, digest=b"", size=0)
+    ready: Any = SimpleNamespace(is_private=False, steps=0, digest=b"", size=0, previous_run="")
     unused: Any = None
     progress = TrainingProgress(ready, unused, run_id=b"")
     for _ in range(2):

@@ -60,6 +60,8 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
         "08:00",
     ),
     AlertCode.ROUNDS_DROPPED: ({"strides": {"consecutive_drops": 12}}, "12"),
+    AlertCode.MODEL_UNTRAINED: ({"answers_untrained": True}, "initial weights"),
+    AlertCode.PREVIOUS_MODEL: ({"previous_run": "v1"}, "v1"),
     AlertCode.MEMBER_REFUSED: ({"refused_members": [REFUSED]}, REFUSED["difference"]),
     AlertCode.LABELS_DIFFER: (
         {"labels": {"conflicts": [{"member": "dan", "other": "ann", "labels": [[3, 7], [7, 3]]}]}},

@@ -15,6 +15,7 @@ from p2pnode.protocols.refit.messages import FitPiece, FitPoll, Payload, ResultN
 from p2pnode.protocols.refit.results import Result, ResultBody
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.tasks.digits import digits
+from tests.protocols.refit.swarms import are_all_fitted, rest, served
 from tests.support.core import ledger_mode
 from tests.support.members import learning_swarm
 
@@ -44,19 +45,6 @@ def trained_swarm(size=3, *, groups=3, started=None, seconds=3.0, **options):
     return swarm
 
 
-def rest(swarm):
-    for node in swarm.running:
-        swarm.post(node.number, ev.Pause(True, ev.PauseReason.WAITING))
-
-
-def served(node):
-    return tuple(each.numpy().tobytes() for each in node.model.state().values())
-
-
-def are_all_fitted(swarm, numbers=()):
-    return all(each.refit.is_used and not each.pending for each in swarm.statuses(numbers))
-
-
 def assert_one_good_model(swarm):
     assert len({served(node) for node in swarm.running}) == 1
     assert swarm.running[0].score() > GOOD_ACCURACY
@@ -84,14 +72,6 @@ def test_all_serve_the_same_fitted_model_while_they_train():
         swarm.run(0.5)
         assert min(node.score() for node in swarm.running) > GOOD_ACCURACY
     assert served(swarm[0]) != first
-
-
-def test_a_member_that_trains_on_alone_gives_the_fitted_model_up():
-    swarm = trained_swarm()
-    swarm.run_until(lambda: are_all_fitted(swarm), 120)
-    swarm.stop(1, 2)
-    swarm.run_until(lambda: not swarm[0].status.refit.is_used and not swarm[0].status.pending, 300)
-    assert swarm[0].model.learner.refitter.weights is None
 
 
 def test_a_member_that_rests_alone_keeps_the_fitted_model():
@@ -135,7 +115,7 @@ def test_the_trained_layer_stays_until_a_member_is_back(groups):
 def test_a_member_that_has_left_long_ago_is_not_needed():
     swarm = trained_swarm(4)
     swarm.stop(3)
-    swarm.run_until(lambda: are_all_fitted(swarm), 300)
+    swarm.run_until(lambda: are_all_fitted(swarm), 60)
     assert_one_good_model(swarm)
 
 

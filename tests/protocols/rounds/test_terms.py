@@ -8,6 +8,7 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.api.jobs import UseLayer
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.fake_ledgers import OFTEN_COMPACTING, LedgerNode, ledger_swarm
 from tests.support.swarm import Swarm
@@ -31,7 +32,7 @@ class EagerLoop(LedgerNode):
 
     def start_job(self, job: Any) -> None:
         terms = self.trainer.terms
-        assert terms.is_on_hold != isinstance(job, fx.Apply | fx.Inspect)
+        assert terms.is_on_hold != isinstance(job, fx.Apply | fx.Inspect | UseLayer)
         is_crossed = type(job) is self.crosses and terms.count > 0
         if is_crossed:
             self.crosses = None

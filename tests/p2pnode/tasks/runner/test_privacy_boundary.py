@@ -181,5 +181,6 @@ def test_disclosure_knows_every_field_of_a_round() -> None:
     update |= {"may_freeze"}  # It follows from the settings and the optimizers.
     update |= {"is_partial", "is_waiting", "is_last"}  # They follow from the terms and noisy steps.
     update |= {"poll", "has_new_variate"}  # They follow from the terms and noisy steps.
+    update |= {"prefers_kept"}  # Without validation data, it follows from the terms and the drift.
     update |= {"published_steps"}  # Its updates state them.
     assert names == filtered | update | {"seconds", "learning_s", "write_error"}

@@ -1,0 +1,249 @@
+"""Keep the last *complete* model, which has seen the data of all members, and prefer it if need be.
+
+A model forgets the data of a member that stays away. Nobody can measure that, and the others' own
+scores even rise. So each member holds on to the model of the last refit. Without one, it copies the
+shared model when it notices a departure. It prefers that model
+
+* if a refit has found it to be better than the current one; see `refit.leader`;
+* once members have been missing for a few rounds, if client drift has shown that their data differ,
+  and until they have been back for a few rounds.
+
+It gives the model up if that is far worse on its own data than the current one. The model was then
+immature, or the data have changed.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from hashlib import sha256
+
+import numpy as np
+
+from p2pnode.learning.files.checkpoint_file import CheckpointFile
+from p2pnode.learning.files.packing import Json, Tensors
+from p2pnode.learning.host import Host
+from p2pnode.learning.refit.census import Census
+from p2pnode.learning.scoring.guard import SEVERE_REGRESSION
+from p2pnode.learning.scoring.scorer import Scorer, regression
+from p2pnode.learning.sparse.live_model import LiveModel
+from p2pnode.learning.sparse.vote import CROWD_MEMBERS_MIN
+from p2pnode.protocols.api.refit import LAYER_VALUES_MAX
+from p2pnode.protocols.encoding.streamed import StreamedModel, sources_of
+from p2pnode.protocols.encoding.tensors import Model
+
+KEPT_KEY = "kept"  # In a checkpoint's state, and as the prefix of its tensors.
+# Members are missing if their number has fallen by this fraction. A crowd assumes drift without
+# measuring it, and some of its members are always away.
+MISSING_FRACTION = 0.15
+CROWD_MISSING_FRACTION = 0.5
+# In rounds.
+GRACE_ROUNDS = 5  # Members that finish together may be this far apart.
+RETURN_ROUNDS = 10
+VERDICT_ROUNDS = 150  # By then, the next refit is overdue.
+CHECK_ROUNDS = 8
+# For a model that no refit has compared with the current one.
+COPY_REGRESSION_MAX = 0.15
+# Without validation data, a model is immature if it has had less than this fraction of the steps.
+MATURE_FRACTION = 0.2
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Kept:
+    """`statistics` is a hash of the running statistics, with which alone the weights are valid."""
+
+    weights: Model
+    statistics: str
+    steps: int
+    is_from_refit: bool
+
+
+def _missing_fraction(members: int) -> float:
+    return CROWD_MISSING_FRACTION if members >= CROWD_MEMBERS_MIN else MISSING_FRACTION
+
+
+def saved_members(file: CheckpointFile) -> int:
+    """Return how many members have trained a checkpoint's model on different data, or 0."""
+    return int(file.state.get(KEPT_KEY, {}).get("members", 0))
+
+
+class Keeper:
+    """Applies the rules in the module docstring.
+
+    Args:
+        host: Holds the copy of a large model, and has the validation data.
+        model: The sum.
+        scorer: Scores models on that data.
+        is_planned: Returns True in a planned run.
+
+    Attributes:
+        census: That of the last refit.
+        is_released: True from `release` until the next census.
+    """
+
+    def __init__(
+        self, host: Host, model: LiveModel, scorer: Scorer, is_planned: Callable[[], bool]
+    ) -> None:
+        self.census: Census | None = None
+        self.is_released = False
+        self._host = host
+        self._model = model
+        self._scorer = scorer
+        self._is_planned = is_planned
+        self._kept: _Kept | None = None
+        self._members = 0  # In the latest round.
+        self._usual_members = 0  # The most that have corrected their drift together.
+        self._missing_rounds = 0
+        self._preferred_rounds = 0  # From now on.
+
+    @property
+    def is_small(self) -> bool:
+        """True if the result of a refit has room for the whole model."""
+        return self._model.code.parameters <= LAYER_VALUES_MAX
+
+    @property
+    def may_keep(self) -> bool:
+        """False if local layers would outgrow a kept model, or a planned run can't end with it."""
+        return not self._host.has_local_layers and (self.is_small or not self._is_planned())
+
+    @property
+    def weights(self) -> Model | None:
+        """The kept model, if there is one."""
+        kept = self._kept
+        return kept.weights if kept is not None and kept.statistics == self._statistics else None
+
+    @property
+    def preferred(self) -> Model | None:
+        """The kept model, while it is better than the current one."""
+        return self.weights if self._preferred_rounds else None
+
+    @property
+    def misses_members(self) -> bool:
+        """True if fewer members train than usual."""
+        return 0 < self._members < max(self._usual_members, self._counted_members)
+
+    def has_seen(self, members: int) -> bool:
+        """Return True if about this many members train, or a person has released the others."""
+        return self.is_released or self._members > (1 - _missing_fraction(members)) * members
+
+    @property
+    def _counted_members(self) -> int:
+        return 0 if self.census is None else self.census.members
+
+    @property
+    def _statistics(self) -> str:
+        return sha256(self._host.statistics.pooled.values).hexdigest()
+
+    # What refits and people decide
+
+    def remember(self, census: Census) -> None:
+        """Take the census of a refit."""
+        self.census = census
+        self.is_released = False
+        self._usual_members = min(self._usual_members, census.members)
+
+    def keep(self, copy: Model, *, is_from_refit: bool = True) -> None:
+        """Replace the kept model."""
+        self._preferred_rounds = 0
+        self._kept = _Kept(
+            weights=copy,
+            statistics=self._statistics,
+            steps=self._host.steps,
+            is_from_refit=is_from_refit,
+        )
+
+    def prefer(self) -> None:
+        """Record that a refit has found the kept model to be better."""
+        self._preferred_rounds = VERDICT_ROUNDS
+
+    def drop(self) -> None:
+        """Give the kept model up."""
+        self._kept = None
+        self._preferred_rounds = 0
+
+    def release(self) -> None:
+        """Record that the absent members are gone for good."""
+        self.drop()
+        self.census = None
+        self.is_released = True
+        self._usual_members = 0
+
+    # Rounds
+
+    def on_round(self, members: int, *, is_corrected: bool) -> None:
+        """Count a round in which this many members have trained."""
+        self._members = members
+        if is_corrected:
+            self._usual_members = max(self._usual_members, members)
+        if members > (1 - _missing_fraction(self._usual_members)) * self._usual_members:
+            self._count_complete_round()
+        elif self.may_keep:
+            self._count_incomplete_round()
+
+    def _count_complete_round(self) -> None:
+        self._missing_rounds = 0
+        self._preferred_rounds = max(0, self._preferred_rounds - 1)
+        if self._kept is not None and not (self._kept.is_from_refit or self._preferred_rounds):
+            self._kept = None
+
+    def _count_incomplete_round(self) -> None:
+        if not self._missing_rounds and self.weights is None:
+            self.keep(self._host.stash(self._shared_model()), is_from_refit=False)
+        self._missing_rounds += 1
+        waited = self._missing_rounds - GRACE_ROUNDS
+        if self._kept is None or not (waited >= 0 or self._preferred_rounds):
+            return
+        if not waited % CHECK_ROUNDS and self._is_far_behind(self._kept):
+            self.drop()
+        else:
+            self._preferred_rounds = max(self._preferred_rounds, RETURN_ROUNDS)
+
+    def _is_far_behind(self, kept: _Kept) -> bool:
+        validation = self._host.validation
+        if validation is None or not (validation.has_losses and validation.is_cheap):
+            return kept.steps < MATURE_FRACTION * self._host.steps
+        scores = self._scorer.score(self._shared_model(), kept.weights)
+        regression_max = SEVERE_REGRESSION if kept.is_from_refit else COPY_REGRESSION_MAX
+        return scores is not None and regression(*scores) > regression_max
+
+    def _shared_model(self) -> Model:
+        return self._model.view(self._model.shared_parameters)
+
+    # Checkpoints
+
+    def save(self, tensors: Tensors, *, is_served: bool) -> dict[str, Json]:
+        """Return the state for a checkpoint, which has the served model's tensors already."""
+        state: dict[str, Json] = {"members": self._usual_members, "released": self.is_released}
+        if (census := self.census) is not None:
+            state["census"] = [census.weights.tolist(), census.members, census.has_drift]
+        kept = self._kept
+        if kept is not None and (is_served or (self.is_small and self._usual_members)):
+            is_preferred = is_served or self._preferred_rounds > 0
+            state["model"] = [kept.statistics, kept.steps, kept.is_from_refit, is_preferred]
+            if not is_served:
+                sources = sources_of(kept.weights).items()
+                tensors |= {f"{KEPT_KEY}.{name}": value for name, value in sources}
+        return {KEPT_KEY: state}
+
+    def load(self, file: CheckpointFile) -> None:
+        """Undo `save`."""
+        state = file.state.get(KEPT_KEY, {})
+        self._usual_members = saved_members(file)
+        self.is_released = state.get("released", False)
+        if "census" in state:
+            weights, members, has_drift = state["census"]
+            weights = np.array(weights, np.float32)
+            self.census = Census(weights=weights, members=members, has_drift=has_drift)
+        if "model" not in state:
+            return
+        statistics, steps, is_from_refit, is_preferred = state["model"]
+        sources = {
+            name: file.source(own) if own in file.names else file.served(name)
+            for name in self._model.shapes
+            for own in [f"{KEPT_KEY}.{name}"]
+        }
+        self._kept = _Kept(
+            weights=self._host.stash(StreamedModel(sources)),
+            statistics=statistics,
+            steps=steps,
+            is_from_refit=is_from_refit,
+        )
+        self._preferred_rounds = RETURN_ROUNDS * is_preferred
