@@ -309,11 +309,12 @@ def proceed(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson
 
 
 def accept(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
-    """Accept that this node's data have truly changed, or that its labels are right.
+    """Accept that this node's data have changed, or that absent members have left for good.
 
     The node stops dropping rounds that are far too long, or whose labels are outvoted, and serves
     the shared model even if that is worse on its data. Check the data first: a broken sensor looks
-    the same, and would damage the model of all members.
+    the same, and would damage the model of all members. The swarm also stops serving the model
+    that has the data of absent members.
     """
     answer = _ask_when_ready(node_directory(data_dir, config), {"do": "accept"})
     message = "accepted; the node publishes its next rounds, and serves the shared model"

@@ -572,6 +572,7 @@ class SolveLayer(Request[LayerSolved]):
 class LayerUsed:
     """The result of `UseLayer`. See `StepsTaken` for `prefers_kept`."""
 
+    is_refused: bool = False  # True if the job's layer is not served.
     prefers_kept: bool = False
 
 

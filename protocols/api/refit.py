@@ -58,6 +58,11 @@ class FittedLayer:
     bias: Annotated[str, Cap(TENSOR_NAME_BYTES_MAX)] = ""
     values: Annotated[bytes, Cap(LAYER_BYTES_MAX)] = field(default=b"", repr=False)
 
+    @property
+    def is_whole(self) -> bool:
+        """True if it holds a whole model that a member has kept."""
+        return self.weight == WHOLE_MODEL
+
 
 @dataclass(frozen=True, slots=True)
 class RefitReport:

@@ -82,6 +82,7 @@ class FinalRefitMode(LearningMode):
             self._final, self._final, context, is_on=settings.sends, obstacle=RefitObstacle.NONE
         )
         self._now = context.now
+        self._was_apart = False
         self._is_job_running = False
         self._seen: object = None  # `_circumstances` at the last tick, unless peers have changed.
         self._model.refit_digest = b""
@@ -98,6 +99,9 @@ class FinalRefitMode(LearningMode):
         refit = self._refit
         self._now = turn.now
         self._seen = self._circumstances
+        if self._was_apart != self._model.is_apart and refit.serving.result is not None:
+            refit.serving.drop_copy()  # The trainer must take the layer, or give it up.
+        self._was_apart = self._model.is_apart
         refit.advance(turn)
         is_ready = self._final.has_finished or self._model.pace.is_frozen
         if not self._is_job_running and (job := refit.take_job(turn.now, is_applied=is_ready)):
@@ -114,7 +118,7 @@ class FinalRefitMode(LearningMode):
             self._refit.on_event(event, turn)
             self.tick(turn)
         elif not (self._model.pace.have_all_stopped or self._model.pace.is_frozen):
-            self._refit.results.latest = None  # In `models` mode, all last models have one digest.
+            self._refit.results.clear()  # In `models` mode, all last models have one digest.
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         assert isinstance(message, RefitMessage)

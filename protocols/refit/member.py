@@ -68,7 +68,7 @@ OUTDATED_COPY_S = 60.0  # After a reunion, a refit may still find it to be the b
 LEADS_MAX = 2  # For one model, and for one wait of a script.
 BEYOND_ROUNDS_MAX = 8  # That a member takes out of its sum to get the poll's model.
 _SILENT = (RefitObstacle.OFF, RefitObstacle.DROPS_ROUNDS, RefitObstacle.OTHER_MODEL)
-_INCOMPLETE = (
+_INCONCLUSIVE = (
     RefitOutcome.LACKS_MEMBERS,
     RefitOutcome.LACKS_CLASSES,
     RefitOutcome.EARLIER_IS_BETTER,
@@ -190,20 +190,19 @@ class Refit:
         elif result.report is None:  # The trainer has lost its state, or the totals are invalid.
             self._tree.give_up(turn)
         else:
-            body = self._body_of(result.report, result.layer, fit.poll.number, fit.poll.model)
-            self._finish(fit, Result.sign(body, self._context), turn)
+            signed = self._sign(result.report, result.layer, fit.poll.number, fit.poll.model)
+            self._finish(fit, signed, turn)
 
     def _on_packed(self, result: LayerSolved, now: float) -> None:
         model = self._offered_for
         self._offered_for = b""
         if result.report is not None:
-            body = self._body_of(result.report, result.layer, self._next_number(), model)
-            self.results.offer(Result.sign(body, self._context), now)
+            signed = self._sign(result.report, result.layer, self._next_number(), model)
+            self.results.offer(signed, now)
 
-    def _body_of(
-        self, report: RefitReport, layer: FittedLayer, number: int, model: bytes
-    ) -> ResultBody:
-        return ResultBody(self._context.identity.peer, number, model, report, layer)
+    def _sign(self, report: RefitReport, layer: FittedLayer, number: int, model: bytes) -> Result:
+        body = ResultBody(self._context.identity.peer, number, model, report, layer)
+        return Result.sign(body, self._context)
 
     def _next_number(self) -> int:
         latest = self.results.latest
@@ -383,8 +382,8 @@ class Refit:
         current = self.results.current
         if current is None:
             return True
-        is_incomplete = current.body.report.outcome in _INCOMPLETE and not current.is_whole
-        return is_incomplete and current.id != self._witnessed
+        is_open = current.body.report.outcome in _INCONCLUSIVE and not current.body.layer.is_whole
+        return is_open and current.id != self._witnessed
 
     @property
     def _owes_kept_model(self) -> bool:
@@ -392,10 +391,12 @@ class Refit:
         pace = self._rounds.pace
         if not (self.serving.prefers_kept and pace.has_end and self._due_at < math.inf):
             return False
+        if self._obstacle is RefitObstacle.UNTRAINED:
+            return False  # Without rounds, it can't know whether members are still missing.
         if self.results.is_final or pace.has_missed_end or self._offers >= LEADS_MAX:
             return False
         current = self.results.current
-        return current is None or not current.is_whole
+        return current is None or not current.body.layer.is_whole
 
     @property
     def _is_busy(self) -> bool:
@@ -419,11 +420,11 @@ class Refit:
     def status(self) -> RefitStatus:
         """Return what the user sees."""
         result = self.serving.result or self.results.current
-        is_whole = result is not None and result.is_whole
+        is_whole = result is not None and result.body.layer.is_whole
         is_kept = self.serving.prefers_kept and not self._rounds.pace.plan
         return RefitStatus(
             report=self._report if result is None else result.body.report,
-            is_used=self.serving.result is not None,
+            is_used=self.serving.result is not None and not self.serving.is_refused,
             serves_earlier=is_whole or is_kept,
             obstacle=self.obstacle,
         )

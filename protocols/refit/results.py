@@ -14,7 +14,7 @@ from typing import Self
 
 import numpy as np
 
-from p2pnode.protocols.api.refit import WHOLE_MODEL, FittedLayer, RefitReport
+from p2pnode.protocols.api.refit import FittedLayer, RefitReport
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.learning_mode import ModeContext
@@ -85,11 +85,6 @@ class Result:
         return bool(self.body.layer.weight)
 
     @property
-    def is_whole(self) -> bool:
-        """True if it holds a kept model."""
-        return self.body.layer.weight == WHOLE_MODEL
-
-    @property
     def rank(self) -> tuple[bool, int, bytes]:
         """The higher of two results for one model counts."""
         return self.has_layer, self.body.number, self.id
@@ -150,6 +145,10 @@ class Results:
         if result.body.author not in self._context.members.banned:
             self.latest = result
             self.notices_at = now + NOTICE_DELAY_S
+
+    def clear(self) -> None:
+        """Drop the result, because its model is gone."""
+        self.latest = None
 
     def exclude(self, peer: PeerId) -> None:
         """Drop a banned member's result."""

@@ -20,13 +20,14 @@ class Serving:
     Attributes:
         copied: The result whose model the trainer has copied.
         copy_expires_at: The number of ledger entries from which that copy is too old.
-        prefers_kept: As the trainer has last reported.
+        prefers_kept: As the trainer has last reported, like `is_refused`.
     """
 
     def __init__(self, results: Results, *, is_restarted: bool) -> None:
         self.copied: Result | None = None
         self.copy_expires_at = 0
         self.prefers_kept = False
+        self.is_refused = False
         self._results = results
         self._served: bytes | None = None if is_restarted else b""  # An id. None forces a job.
         self._told = b""  # The id of the last result for a current model that the trainer has got.
@@ -53,6 +54,11 @@ class Serving:
     def needs_current_model(self) -> bool:
         """True if `take_job` needs a sum that is up to date."""
         return self.result is not None and self.result is self._results.current
+
+    @property
+    def has_fitted_current_model(self) -> bool:
+        """True if the trainer serves the current shared model, with a fitted layer."""
+        return self.needs_current_model and not self.is_refused
 
     def on_held_result(self, result: Result, *, is_served: bool, expires_at: int) -> None:
         """Record the result for the model that the trainer holds, while training has gone on."""
@@ -109,3 +115,4 @@ class Serving:
         """Record that the job has ended."""
         self._is_job_running = False
         self.prefers_kept = result.prefers_kept
+        self.is_refused = result.is_refused

@@ -350,8 +350,7 @@ class LedgerMode(LearningMode):
         )
         aggregation = self.aggregation.status() if self.aggregation else None
         contributors = aggregation.contributors if aggregation else 0
-        refit = self.refit.status() if self.refit else None
-        is_replaced = refit is not None and (refit.is_used or refit.serves_earlier)
+        is_fitted = self.refit is not None and self.refit.serving.has_fitted_current_model
         has_fingerprint = any(jobs.fingerprinted)
         return LedgerStatus(
             ledger=ledger.digest.hex(),
@@ -380,7 +379,7 @@ class LedgerMode(LearningMode):
             compactions=ledger.compactions,
             participants=contributors or rounds.participants.count(self._now),
             aggregation=aggregation,
-            refit=refit,
+            refit=self.refit.status() if self.refit else None,
             conflicts=tuple(
                 Conflict(
                     peer_id=peer_text(peer),
@@ -393,7 +392,7 @@ class LedgerMode(LearningMode):
             adoptions=replicator.adoption.count,
             on_probation=tuple(map(peer_text, replicator.adoption.on_probation)),
             distrusted=tuple(map(peer_text, replicator.adoption.distrusted(self._now))),
-            keeps_model=rounds.verdict is Verdict.WORSE and not is_replaced,
+            keeps_model=rounds.verdict is Verdict.WORSE and not is_fitted,
             received_entries=replicator.received_entries,
             batches=replicator.broadcast.new_batches,
             copies=replicator.broadcast.duplicates,

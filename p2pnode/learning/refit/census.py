@@ -11,7 +11,8 @@ import numpy as np
 
 from p2pnode.protocols.refit.sums import Floats, Sums
 
-_MEMORY_SCALARS = 5
+MEMBERS_MAX = 1 << 24
+_MEMORY_SCALARS = 6
 _MEMORY_CLASS_ARRAYS = 4
 
 
@@ -27,6 +28,11 @@ class Census:
     weights: Floats
     members: int
     has_drift: bool
+
+    def distance_to(self, weights: Floats) -> float:
+        """Return the total variation between its class frequencies and those of `weights`."""
+        known, other = (each / (each.sum() or 1.0) for each in (self.weights, weights))
+        return float(np.abs(known - other).sum()) / 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,8 +62,8 @@ class Question:
         sums = Sums.unpack(data)
         members, has_drift = sums.exact[:2]
         weights, factors = sums.exact[2:].reshape(2, classes)
-        if sums.exact.min() < 0:
-            raise ValueError("a negative count")
+        if sums.exact.min() < 0 or members > MEMBERS_MAX or factors.min() < 1:
+            raise ValueError("a count or a factor is out of range")
         return cls(
             change=sums.coarse.reshape(features + 1, classes),
             factors=factors,
@@ -86,12 +92,14 @@ class Memory:
 
     Attributes:
         scores: Those of the kept model on today's samples, or None if no member has measured them.
+        label_skew: The total variation between a member's class frequencies and the census.
         misses_members: True if fewer members train than the census has counted.
         is_released: True if a person has decided that absent members are gone for good.
     """
 
     census: Census | None = None
     scores: ClassScores | None = None
+    label_skew: float = 0.0
     misses_members: bool = False
     is_released: bool = False
 
@@ -100,7 +108,7 @@ class Memory:
         nothing = np.zeros(classes, np.float32)
         census = self.census or Census(weights=nothing, members=0, has_drift=False)
         scores = self.scores or ClassScores(nothing, nothing, nothing)
-        counts = [self.census is not None, census.members, census.has_drift]
+        counts = [self.census is not None, census.members, census.has_drift, self.label_skew]
         flags = [self.misses_members, self.is_released]
         by_class = [census.weights, scores.weights, scores.losses, scores.hits]
         exact = np.concatenate([totals.exact, counts, flags, *by_class], dtype=np.float32)
@@ -111,7 +119,7 @@ class Memory:
         """Undo `add_to` for the sums of all members, or raise `ValueError`."""
         size = _MEMORY_SCALARS + _MEMORY_CLASS_ARRAYS * classes
         values = sums.exact[-size:].clip(min=0)
-        witnesses, members, drifts, misses, releases = values[:_MEMORY_SCALARS].tolist()
+        witnesses, members, drifts, skews, misses, releases = values[:_MEMORY_SCALARS].tolist()
         weights, *scores = values[_MEMORY_SCALARS:].reshape(_MEMORY_CLASS_ARRAYS, classes)
         totals = Sums(sums.exact[:-size], sums.coarse)
         if releases:
@@ -120,12 +128,13 @@ class Memory:
         if witnesses >= 1:
             census = Census(
                 weights=weights / witnesses,
-                members=round(members / witnesses),
+                members=min(MEMBERS_MAX, round(members / witnesses)),
                 has_drift=2 * drifts >= witnesses,
             )
         memory = cls(
             census=census,
             scores=ClassScores(*scores) if scores[0].any() else None,
+            label_skew=skews / max(1.0, witnesses),
             misses_members=misses > 0,
         )
         return memory, totals

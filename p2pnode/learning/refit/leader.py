@@ -23,6 +23,8 @@ from p2pnode.protocols.refit.sums import Floats, Sums, unpack_coarse
 MISSING_SHARE_MIN = 0.1  # Of the samples. With less, a refit that has its quorum is complete.
 # The shift of the class frequencies, as a fraction of that if the missing classes were disjoint.
 LABEL_SHIFT_MIN = 0.25
+LABEL_SKEW_MIN = 0.15  # Above this, the labels of the present members explain the drift.
+COMPARED_SHARE_MIN = 0.95  # Of the samples. With less, the kept model may lack a newcomer's data.
 COVERED_FRACTION_MIN = 0.1  # Of a class's samples. With fewer, it is forgotten without a refit.
 FORGOTTEN_LOSS = 8.0  # In nats.
 # If nobody is missing, the kept model needs this fraction of the loss, and about the accuracy.
@@ -65,7 +67,8 @@ class Leader:
         self._census = Census(weights=first.weights, members=present.members, has_drift=has_drift)
         if known is not None and self._is_short:
             self._census = known
-        self._weights = np.maximum(self._census.weights, first.weights)
+        self._weights = np.maximum((known or self._census).weights, first.weights)
+        self._owes_census = self._memory.is_released  # Even if the refit ends at once.
         self._factors = np.ones_like(first.weights)
         self._solver: Solver | None = None  # None until the sums have the weights of the census.
         if not self._is_short:
@@ -81,9 +84,11 @@ class Leader:
         """Return the next question, or nothing if the refit is over."""
         change = np.zeros_like(self._first.gradient)
         if self._solver is not None:
-            if not (packed := self._solver.ask()):
+            if packed := self._solver.ask():
+                change = unpack_coarse(packed)
+            elif not self._owes_census:
                 return b""
-            change = unpack_coarse(packed)
+        self._owes_census = False
         return Question(change=change, factors=self._factors, census=self._census).pack()
 
     def update(self, sums: bytes) -> None:
@@ -105,14 +110,18 @@ class Leader:
         return report, change
 
     def _is_kept_model_better(self, report: RefitReport, solver: Solver) -> bool:
-        if self._memory.scores is None:
+        if (scores := self._memory.scores) is None:
             return False
-        loss, accuracy = self._memory.scores.means(self._weights)
         if report.outcome in _INCOMPLETE:
-            return loss < self._estimate_loss_without_refit()
+            if not (self._is_short or self._uncovered_share):
+                return False
+            return scores.means(self._weights)[0] < self._estimate_loss_without_refit()
         new_loss = report.loss_after / LOSS_UNITS
         if self._is_short:
-            return loss < new_loss
+            return scores.means(self._weights)[0] < new_loss
+        if scores.weights.sum() < COMPARED_SHARE_MIN * self._first.held_out_weights.sum():
+            return False
+        loss, accuracy = scores.means(self._first.weights)
         return loss < KEPT_LOSS_MAX * new_loss and accuracy >= solver.accuracy - ACCURACY_TOLERANCE
 
     def _estimate_loss_without_refit(self) -> float:
@@ -121,9 +130,12 @@ class Leader:
         if self._lacks_inputs:
             share = self._missing_share
             return (1 - share) * loss + share * math.log(len(first.weights))
-        is_uncovered = first.weights < COVERED_FRACTION_MIN * self._weights
-        share = float(self._weights[is_uncovered].sum() / self._weights.sum())
-        return (1 - share) * loss + share * FORGOTTEN_LOSS
+        return (1 - self._uncovered_share) * loss + self._uncovered_share * FORGOTTEN_LOSS
+
+    @property
+    def _uncovered_share(self) -> float:
+        is_uncovered = self._first.weights < COVERED_FRACTION_MIN * self._weights
+        return float(self._weights[is_uncovered].sum() / self._weights.sum())
 
     @property
     def _missing_share(self) -> float:
@@ -133,10 +145,9 @@ class Leader:
     def _lacks_inputs(self) -> bool:
         if not (self._is_short and self._census.has_drift and self._memory.misses_members):
             return False
-        known = self._census.weights
-        present = self._first.weights
-        shift = float(np.abs(known / known.sum() - present / present.sum()).sum()) / 2
-        return shift < LABEL_SHIFT_MIN * self._missing_share
+        shift = self._census.distance_to(self._first.weights)
+        has_skew = self._memory.label_skew > LABEL_SKEW_MIN
+        return not has_skew and shift < LABEL_SHIFT_MIN * self._missing_share
 
     def _make_solver(self, first: Totals, quorum: Quorum, *, exchanges: int = 1) -> Solver:
         return Solver(

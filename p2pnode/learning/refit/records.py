@@ -119,7 +119,7 @@ class Records:
         """Return this member's sums for a `Question`, or without one for the first exchange."""
         fitted = self.fitted.reweighted(factors)
         held_out = self._held_out.reweighted(factors)
-        rng = self._rng(b"first" if change is None else change.tobytes())
+        rng = self._rng(b"first" if change is None else change.tobytes() + fitted.weights.tobytes())
         log_probabilities, fitted_losses = fitted.evaluate(change)
         errors = (np.exp(log_probabilities) - fitted.targets) * fitted.weights[:, None]
         class_sums = np.zeros((0, errors.shape[1]), np.float32)

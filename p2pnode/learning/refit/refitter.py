@@ -263,7 +263,7 @@ class Refitter(ABC):
 def unpack_layer(layer: FittedLayer, shapes: Mapping[str, torch.Size]) -> State:
     """Return nothing unless the values fit the names, which any member can choose."""
     names = [layer.weight, layer.bias] if layer.bias else [layer.weight]
-    if layer.weight == WHOLE_MODEL:
+    if layer.is_whole:
         names = list(shapes)
     sizes = [shapes[name].numel() for name in names if name in shapes]
     if len(sizes) < len(names) or 4 * sum(sizes) != len(layer.values):

@@ -162,6 +162,8 @@ class Solver:
 
     def update(self, totals: Totals) -> None:
         """Take the answer to the last question."""
+        if self._is_over:
+            return
         self._exchanges += 1
         if not self._is_representative(totals):
             self._members = round(totals.members) if self._best is None else self._members

@@ -10,11 +10,11 @@ from typing import Self
 
 import numpy as np
 
+from p2pnode.learning.refit.census import MEMBERS_MAX
 from p2pnode.protocols.refit.sums import Floats, Sums
 
 _SCALARS = 6
 _CLASS_ARRAYS = 4
-_MEMBERS_MAX = 1 << 24
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +61,7 @@ class Totals:
         members, squared_weights, fitted_gain, loss, gain, squared_gains = sums.exact[:_SCALARS]
         weights, held_out, before, after = sums.exact[_SCALARS:].reshape(_CLASS_ARRAYS, classes)
         rows = sums.coarse.reshape(-1, classes)
-        if len(rows) not in (features + 1, 2 * features + 1) or not 0 <= members <= _MEMBERS_MAX:
+        if len(rows) not in (features + 1, 2 * features + 1) or not 0 <= members <= MEMBERS_MAX:
             raise ValueError("sums that fit no layer of this size")
         return cls(
             members=float(members),

@@ -113,7 +113,7 @@ class ModelGuard:
 
     def protect(self) -> None:
         """Copy the shared model if there is no copy yet, because peers are about to change it."""
-        if self._good is None and self._has_cheap_scores:
+        if self._good is None and self._scorer.is_cheap:
             self._good = self._host.stash(self._shared_model())
             self.check()
 
@@ -163,7 +163,7 @@ class ModelGuard:
     def check(self) -> None:
         """Apply the rule to a shared model that peers have changed, if that is cheap."""
         probation = self._probation
-        if probation and self._has_cheap_scores and probation.monitor() <= SEVERE_REGRESSION:
+        if probation and self._scorer.is_cheap and probation.monitor() <= SEVERE_REGRESSION:
             self._pass(probation)
         self._compare_with_best()
 
@@ -213,7 +213,7 @@ class ModelGuard:
 
     def _make_monitor(self) -> Callable[[], float]:
         validation = self._host.validation  # The baseline is valid only for this data.
-        scores = self._scorer.score(self._shared_model()) if self._has_cheap_scores else None
+        scores = self._scorer.score(self._shared_model()) if self._scorer.is_cheap else None
         if validation is None or scores is None:
             return make_loss_monitor(validation)
         shared, untrained = scores
@@ -224,11 +224,6 @@ class ModelGuard:
             return math.nan if latest is None else regression(baseline, latest[0], untrained)
 
         return measure_regression
-
-    @property
-    def _has_cheap_scores(self) -> bool:
-        validation = self._host.validation
-        return validation is not None and validation.has_losses and validation.is_cheap
 
     def _update_best(self, current: Score) -> Score:
         """Return the best recent score, which may be the current one."""

@@ -53,6 +53,12 @@ class Scorer:
         self._host = host
         self._untrained: dict[Validation, Score] = {}  # Only for the latest validation data.
 
+    @property
+    def is_cheap(self) -> bool:
+        """True if a score has a loss, and takes no longer than a few steps."""
+        validation = self._host.validation
+        return validation is not None and validation.has_losses and validation.is_cheap
+
     def initial_weights(self) -> Model:
         """Return a view of the run's initial weights."""
         values = self._model.sums.values

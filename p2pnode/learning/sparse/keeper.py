@@ -84,6 +84,7 @@ class Keeper:
     ) -> None:
         self.census: Census | None = None
         self.is_released = False
+        self._was_released = False
         self._host = host
         self._model = model
         self._scorer = scorer
@@ -118,15 +119,12 @@ class Keeper:
     @property
     def misses_members(self) -> bool:
         """True if fewer members train than usual."""
-        return 0 < self._members < max(self._usual_members, self._counted_members)
+        counted = 0 if self.census is None else self.census.members
+        return 0 < self._members < max(self._usual_members, counted)
 
     def has_seen(self, members: int) -> bool:
         """Return True if about this many members train, or a person has released the others."""
-        return self.is_released or self._members > (1 - _missing_fraction(members)) * members
-
-    @property
-    def _counted_members(self) -> int:
-        return 0 if self.census is None else self.census.members
+        return self._was_released or self._members > (1 - _missing_fraction(members)) * members
 
     @property
     def _statistics(self) -> str:
@@ -154,6 +152,12 @@ class Keeper:
         """Record that a refit has found the kept model to be better."""
         self._preferred_rounds = VERDICT_ROUNDS
 
+    def demote(self) -> None:
+        """Record that a refit has not found it to be better."""
+        self._preferred_rounds = 0
+        if self.misses_members:  # Otherwise the next round would prefer it again.
+            self._kept = None
+
     def drop(self) -> None:
         """Give the kept model up."""
         self._kept = None
@@ -164,6 +168,7 @@ class Keeper:
         self.drop()
         self.census = None
         self.is_released = True
+        self._was_released = True
         self._usual_members = 0
 
     # Rounds
@@ -197,8 +202,7 @@ class Keeper:
             self._preferred_rounds = max(self._preferred_rounds, RETURN_ROUNDS)
 
     def _is_far_behind(self, kept: _Kept) -> bool:
-        validation = self._host.validation
-        if validation is None or not (validation.has_losses and validation.is_cheap):
+        if not self._scorer.is_cheap:
             return kept.steps < MATURE_FRACTION * self._host.steps
         scores = self._scorer.score(self._shared_model(), kept.weights)
         regression_max = SEVERE_REGRESSION if kept.is_from_refit else COPY_REGRESSION_MAX
@@ -216,7 +220,7 @@ class Keeper:
             state["census"] = [census.weights.tolist(), census.members, census.has_drift]
         kept = self._kept
         if kept is not None and (is_served or (self.is_small and self._usual_members)):
-            is_preferred = is_served or self._preferred_rounds > 0
+            is_preferred = self._preferred_rounds > 0 or (is_served and self._usual_members > 0)
             state["model"] = [kept.statistics, kept.steps, kept.is_from_refit, is_preferred]
             if not is_served:
                 sources = sources_of(kept.weights).items()

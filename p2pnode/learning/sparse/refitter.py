@@ -16,20 +16,14 @@ from p2pnode.learning.refit.refitter import (
     unpack_layer,
 )
 from p2pnode.learning.refit.solver import Quorum
-from p2pnode.learning.scoring.guard import SEVERE_REGRESSION, ModelGuard
+from p2pnode.learning.scoring.guard import ACCEPTED_REGRESSION, SEVERE_REGRESSION, ModelGuard
 from p2pnode.learning.scoring.scorer import Scorer, regression
 from p2pnode.learning.sparse.authors import Authors
 from p2pnode.learning.sparse.keeper import Keeper
 from p2pnode.learning.sparse.live_model import LiveModel
 from p2pnode.learning.sparse.vote import DriftVote
-from p2pnode.protocols.api.jobs import LayerSolved, LayerUsed, SolveLayer, UseLayer
-from p2pnode.protocols.api.refit import (
-    WHOLE_MODEL,
-    ModelCut,
-    RefitObstacle,
-    RefitOutcome,
-    RefitReport,
-)
+from p2pnode.protocols.api.jobs import LayerSolved, LayerUsed, SolveLayer, UseLayer, Verdict
+from p2pnode.protocols.api.refit import ModelCut, RefitObstacle, RefitOutcome, RefitReport
 from p2pnode.protocols.encoding.streamed import StreamedModel, sources_of
 from p2pnode.protocols.encoding.tensors import Model
 
@@ -134,7 +128,9 @@ class SparseRefitter(Refitter):
         if job.releases_absent:
             keeper.release()
         is_earlier = job.outcome is RefitOutcome.EARLIER_IS_BETTER
-        if is_earlier and job.layer.weight != WHOLE_MODEL and keeper.weights is not None:
+        # A sum on probation may be rolled back, and nothing must remain of it then.
+        is_suspect = job.is_checked and self._guard.verdict is Verdict.SUSPECT
+        if is_suspect or (is_earlier and not job.layer.is_whole and keeper.weights is not None):
             keeper.prefer()
         elif job.layer.weight:
             snapshot = self._take_snapshot(job.cut) if job.cut else work and work.snapshot
@@ -142,16 +138,16 @@ class SparseRefitter(Refitter):
                 self._serve(job, snapshot)
         elif job.outcome in _WITHOUT_LAYER and work is not None:
             self._keep(work.snapshot)
-        elif job.outcome is not None and work is not None and work.kept_records is not None:
-            keeper.drop()  # It has lost the comparison.
-        return LayerUsed(prefers_kept=keeper.preferred is not None)
+        elif job.outcome is not None and (work is None or work.kept_records is not None):
+            keeper.demote()
+        return LayerUsed(is_refused=self._fitted is None, prefers_kept=keeper.preferred is not None)
 
     def _serve(self, job: UseLayer, trained: Snapshot) -> None:
         if not (tensors := unpack_layer(job.layer, self._model.shapes)):
             return
         on_device = {name: value.to(self._model.device) for name, value in tensors.items()}
         weights = StreamedModel(sources_of(trained.weights) | on_device)
-        if job.is_checked and self._is_far_worse(weights, self._guard.kept or trained.weights):
+        if job.is_checked and self._is_far_worse(weights, trained.weights):
             return
         fitted = Snapshot(weights, trained.version, trained.statistics)
         if job.outcome is RefitOutcome.KEPT:
@@ -159,7 +155,7 @@ class SparseRefitter(Refitter):
         if fitted.version is not None or not self._authors.is_planned:
             self._fitted = fitted
             self._fitted_names = list(tensors)
-            self._is_whole = job.layer.weight == WHOLE_MODEL
+            self._is_whole = job.layer.is_whole
             self._fitted_id = sha256(job.layer.values).digest()
 
     def _keep(self, snapshot: Snapshot) -> None:
@@ -170,12 +166,14 @@ class SparseRefitter(Refitter):
         else:
             self._keeper.keep(self._host.stash(snapshot.weights))
 
-    def _is_far_worse(self, fitted: Model, other: Model) -> bool:
-        validation = self._host.validation
-        if validation is None or not (validation.has_losses and validation.is_cheap):
+    def _is_far_worse(self, fitted: Model, trained: Model) -> bool:
+        """A fitted model takes the place of the guard's, so it must also be about as good."""
+        if not self._scorer.is_cheap:
             return False
-        scores = self._scorer.score(other, fitted)
-        return scores is not None and regression(*scores) > SEVERE_REGRESSION
+        good = self._guard.kept
+        scores = self._scorer.score(good or trained, fitted)
+        regression_max = SEVERE_REGRESSION if good is None else ACCEPTED_REGRESSION
+        return scores is not None and regression(*scores) > regression_max
 
     # A member's sums
 
@@ -203,8 +201,13 @@ class SparseRefitter(Refitter):
         return self._keeper.weights if may_decline or self._keeper.misses_members else None
 
     def _recall(self, work: Work) -> Memory:
+        census = self._keeper.census
+        label_skew = 0.0
+        if census is not None and work.records is not None:
+            label_skew = census.distance_to(work.records.fitted.sum_by_class())
         return Memory(
-            census=self._keeper.census,
+            census=census,
+            label_skew=label_skew,
             scores=None if work.kept_records is None else work.kept_records.score_classes(),
             misses_members=self._keeper.misses_members,
             is_released=self._keeper.is_released,

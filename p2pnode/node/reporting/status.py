@@ -70,7 +70,7 @@ def collect_status(
     evaluations: EvaluationExchange | None,
     notice: RunNotice | None,
     is_rolled_back: bool,
-    has_answered: bool = False,
+    has_answered: bool,
 ) -> NodeStatus:
     """Return a node's current status. `parts` is None until the node has started."""
     peer_id = peer_text(parts.identity.peer) if parts else None

@@ -48,6 +48,16 @@ class Predictor:
             raise invalid_sample("inputs", "the outputs are too large", "pass fewer samples")
         return save({ARRAY_KEY: outputs[0] if is_one_sample else outputs})
 
+    def can_stand_in(self, model: nn.Module) -> bool:
+        """Return True if `model` maps the same inputs to the same shape as the task's model."""
+        if not isinstance(self._example, Tensor):
+            return False
+        try:
+            own, other = (self._forward(each, self._example) for each in (self._task.model, model))
+        except ConfigError:
+            return False
+        return own.shape == other.shape
+
     def _check_shape(self, batch: Tensor, *, given: torch.Size) -> None:
         shape = self._example.shape[1:]
         has_other_shape = self._has_fixed_shape and batch.shape[1:] != shape

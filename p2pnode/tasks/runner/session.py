@@ -368,9 +368,15 @@ class TaskSession(Session):
         except ConfigError as error:
             self.warnings.append(str(error))
             return
-        if old is not None:
-            old.model.to(data.device)
+        if old is None:
+            return
+        if self._predictor.can_stand_in(old.model.to(data.device)):
             self._evaluator.predecessor = old
+        else:
+            self.warnings.append(
+                f"predict can't use the trained model of the run '{old.run}', because that has "
+                "other inputs or outputs"
+            )
 
     def _read_setup(self) -> Setup | None:
         if self._setup is None and len(self.data.train):

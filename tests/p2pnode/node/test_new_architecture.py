@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
+import torch
 from torch import nn
 
 from p2pnode import AlertCode, BackgroundNode, Config
@@ -29,6 +30,11 @@ def wider_task(shard, *, rate=0.02, names_previous=False):
 def edited_task(shard, *, marker, **options):
     """One function whose code changes between two versions of an application."""
     return wider_task(shard, **options) if marker.exists() else sensor_task(shard)
+
+
+def task_with_more_classes(shard):
+    loss = nn.CrossEntropyLoss(weight=torch.ones(3))
+    return replace(sensor_task(shard), model=nn.Linear(4, 3), loss=loss)
 
 
 def start(directory, task, run=""):
@@ -75,6 +81,14 @@ def test_the_old_model_answers_over_restarts_until_the_new_one_is_better(tmp_pat
         wait_for(lambda: accuracy(node) < 0.1, "its answers")
     with start(tmp_path, wider_task, "v3") as node:
         assert not node.status().previous_run
+
+
+def test_a_model_with_other_outputs_does_not_stand_in(tmp_path, caplog):
+    train_first_version(tmp_path, sensor_task)
+    with caplog.at_level(logging.WARNING), start(tmp_path, task_with_more_classes, "v2") as node:
+        assert "other inputs or outputs" in caplog.text
+        wait_for(lambda: node.status().test_loss is not None, "an evaluation")
+        assert node.predict(INPUTS).shape == (len(INPUTS), 3)
 
 
 def test_an_edited_task_function_must_name_the_old_layers(tmp_path, caplog):

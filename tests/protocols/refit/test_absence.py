@@ -72,11 +72,11 @@ def test_the_classes_of_absent_members_stay_until_a_person_gives_them_up(leaving
     assert watch(swarm, 15) > GOOD_ACCURACY
     assert serves_earlier(swarm)
 
-    for node in swarm.running:
-        swarm.post(node.number, ev.AcceptChange())
-    swarm.run(1)
+    swarm.post(0, ev.AcceptChange())
+    swarm.run_until(lambda: not any(each.refit.serves_earlier for each in swarm.statuses()), 30)
     assert worst(swarm) < GOOD_ACCURACY
-    assert not any(each.refit.serves_earlier for each in swarm.statuses())
+    keepers = [node.model.learner.keeper for node in swarm.running]
+    assert not any(each.misses_members for each in keepers)
     assert not swarm.faults
 
 
@@ -110,12 +110,51 @@ def test_the_others_samples_stand_in_for_an_absent_members_classes():
 
     def is_refit_by_two():
         assert worst(swarm) > before - 0.02
-        reports = [each.refit.report for each in swarm.statuses()]
-        return all((each.outcome, each.members) == (RefitOutcome.KEPT, 2) for each in reports)
+        return is_refit_by(swarm, 2)
 
-    swarm.run_until(lambda: is_refit_by_two() and are_all_fitted(swarm), 60)
+    swarm.run_until(is_refit_by_two, 60)
     assert served(swarm[0]) == served(swarm[1]) != first
     assert worst(swarm) > before
+
+
+def swarm_with_a_fourth(task):
+    swarm = learning_swarm(
+        lambda number: skewed_task(number, foreign=0.15) if number < 3 else task(), 4
+    )
+    swarm.poll_s = 0.1
+    return swarm
+
+
+def is_refit_by(swarm, members):
+    reports = [each.refit.report for each in swarm.statuses()]
+    expected = (RefitOutcome.KEPT, members)
+    are_kept = all(each and (each.outcome, each.members) == expected for each in reports)
+    return are_kept and are_all_fitted(swarm)
+
+
+def test_a_newcomer_with_other_inputs_gets_into_the_served_model():
+    def transposed_task():
+        task = skewed_task(3, foreign=1.0)
+        train, test = (
+            (images.reshape(-1, 8, 8).mT.reshape(images.shape), labels)
+            for images, labels in (task.train_data, task.test_data)
+        )
+        return replace(task, train_data=train, test_data=test)
+
+    swarm = swarm_with_a_fourth(transposed_task)
+    swarm.start(0, 1, 2)
+    swarm.run_until(lambda: are_all_fitted(swarm), 60)
+    swarm.start(3)
+    swarm.run_until(lambda: is_refit_by(swarm, 4), 20)
+    assert swarm[0].score(swarm[3].task.test_data) > 0.6
+
+
+def test_the_model_goes_on_improving_without_a_member_that_has_all_classes():
+    swarm = swarm_with_a_fourth(partial(skewed_task, 3, foreign=1.0))
+    swarm.start(0, 1, 2, 3)
+    swarm.run_until(lambda: are_all_fitted(swarm), 60)
+    swarm.stop(3)
+    swarm.run_until(lambda: is_refit_by(swarm, 3), 30)
 
 
 def wave(low, high, count):
