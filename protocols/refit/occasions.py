@@ -120,7 +120,12 @@ class Occasions:
         rounds = self._rounds
         if rounds.pace.have_all_stopped and rounds.has_finished:
             return self._changed_at + END_S * (1 + self._wait)
-        return self._changed_at + REST_S * (1 + self._wait) if self._is_at_rest else math.inf
+        if not self._is_at_rest:
+            return math.inf
+        new_rounds = (self._subject.entries - self._fitted_entries) / self.round_entries
+        if self._misses and 0 < new_rounds < ROUNDS_MIN << self._misses:
+            return math.inf  # Otherwise each brief waking would cost another futile refit.
+        return self._changed_at + REST_S * (1 + self._wait)
 
     @property
     def is_interval_over(self) -> bool:
