@@ -118,7 +118,14 @@ async def test_saves_model_although_every_round_fails(
     unused: Any = None
     snapshot: Any = lambda: SimpleNamespace(sequence=0, age=0, of=lambda kind: None)  # noqa: E731
     ready: Any = SimpleNamespace(
-        batch_size=1, digest=b"", size=1, steps=0, spent=None, is_private=False, code=""
+        batch_size=1,
+        digest=b"",
+        size=1,
+        steps=0,
+        spent=None,
+        is_private=False,
+        code="",
+        previous_run="",
     )
     jobs = p2pnode.node.jobs.job_queue.JobQueue(
         Config(mode="models"),

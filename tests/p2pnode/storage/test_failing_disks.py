@@ -223,7 +223,14 @@ async def test_failed_evaluation_does_not_stop_training(tmp_path: Path) -> None:
     )
     snapshot: Any = lambda: SimpleNamespace(age=0)  # noqa: E731
     ready: Any = SimpleNamespace(
-        batch_size=1, digest=ONE, size=1, steps=0, spent=None, is_private=False, code=""
+        batch_size=1,
+        digest=ONE,
+        size=1,
+        steps=0,
+        spent=None,
+        is_private=False,
+        code="",
+        previous_run="",
     )
     jobs = JobQueue(
         Config(mode="models"),

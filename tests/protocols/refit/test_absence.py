@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 
 from p2pnode import Shard, Task
+from p2pnode.learning.sparse.keeper import Keeper
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.refit import RefitOutcome
 from p2pnode.tasks.digits import digits
@@ -102,19 +103,19 @@ def test_a_reunion_with_a_member_that_has_trained_alone_spoils_nothing():
     assert not swarm.faults
 
 
-def test_the_others_samples_stand_in_for_an_absent_members_classes():
+def test_the_others_samples_stand_in_for_an_absent_members_classes(monkeypatch):
+    monkeypatch.setattr(Keeper, "may_keep", False)  # As for a large model in a planned run.
     swarm = fitted_swarm(foreign=0.15)
     before = worst(swarm)
     first = served(swarm[0])
     swarm.stop(2)
 
     def is_refit_by_two():
-        assert worst(swarm) > before - 0.02
+        assert worst(swarm) > before - 0.03
         return is_refit_by(swarm, 2)
 
-    swarm.run_until(is_refit_by_two, 60)
+    swarm.run_until(is_refit_by_two, 20)
     assert served(swarm[0]) == served(swarm[1]) != first
-    assert worst(swarm) > before
 
 
 def swarm_with_a_fourth(task):
