@@ -117,6 +117,7 @@ class Results:
         self._model = b""
         self._peers: dict[PeerId, _Peer] = {}
         self._pieces = Assembler()
+        self._final: Result | None = None  # With which a peer has ended the run.
         self.notices_at = context.now
         if saved := context.saved.refit:
             with suppress(RemoteError):  # The run has changed.
@@ -198,11 +199,9 @@ class Results:
             return
         result = Result.verify(data, self._context)
         notice = state.received
-        if notice is None or not self._ends_run(notice) or notice.id != result.id:
-            self.offer(result, now)
-        elif result.body.model == self._model:
-            self.latest = result
-            self.is_final = True
+        if notice is not None and notice.is_final and notice.id == result.id:
+            self._final = result  # It is sent only once, but this member's model may yet change.
+        self.offer(result, now)
 
     def advance(self, turn: Turn) -> None:
         """Fetch a result that counts before this member's, and state its own."""
@@ -227,8 +226,9 @@ class Results:
         if notice.model != self._model or state.asked:
             return
         current = self.current
-        if self._ends_run(notice) and notice.id in (b"", current.id if current else b""):
-            self.latest = current if notice.id else None
+        known = {each.id: each for each in (current, self._final) if each is not None}
+        if self._ends_run(notice) and (not notice.id or notice.id in known):
+            self.latest = known.get(notice.id)
             self.is_final = True
             return
         rank = (notice.has_layer, notice.number, notice.id)

@@ -27,6 +27,8 @@ LABEL_SKEW_MIN = 0.15  # Above this, the labels of the present members explain t
 COMPARED_SHARE_MIN = 0.95  # Of the samples. With less, the kept model may lack a newcomer's data.
 COVERED_FRACTION_MIN = 0.1  # Of a class's samples. With fewer, it is forgotten without a refit.
 FORGOTTEN_LOSS = 8.0  # In nats.
+# Added for such a class even after a refit. Its few samples are known by heart, and prove little.
+THIN_CLASS_LOSS = 1.0
 # If nobody is missing, the kept model needs this fraction of the loss, and about the accuracy.
 KEPT_LOSS_MAX = 0.97
 ACCURACY_TOLERANCE = 0.005
@@ -118,7 +120,8 @@ class Leader:
             return scores.means(self._weights)[0] < self._estimate_loss_without_refit()
         new_loss = report.loss_after / LOSS_UNITS
         if self._is_short:
-            return scores.means(self._weights)[0] < new_loss
+            doubt = self._uncovered_share * THIN_CLASS_LOSS
+            return scores.means(self._weights)[0] < new_loss + doubt
         if scores.weights.sum() < COMPARED_SHARE_MIN * self._first.held_out_weights.sum():
             return False
         loss, accuracy = scores.means(self._first.weights)

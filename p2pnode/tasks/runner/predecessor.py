@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 # In a checkpoint's state.
 TASK_KEY = "task"
-SUCCEEDED_KEY = "has_succeeded"  # True once the run's own model answers.
+SUCCEEDED_KEY = "has_succeeded"  # False while a predecessor answers, and None if none was built.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,10 +74,10 @@ def find_predecessor(
     if not is_wanted or exists(directory / ROLLBACK_FILE):
         return None
     for label, file in _earlier_models(directory):
+        if file.state.get(SUCCEEDED_KEY) is False:
+            continue  # It has never caught up with its own predecessor.
         if task.previous is None and file.schema == schema.digest.hex():
             return None  # The same model starts over.
-        if not file.state.get(SUCCEEDED_KEY, True):
-            continue  # It has never caught up with its own predecessor.
         model = task.previous or _rebuild(file, make_task)
         if model is None or not _load(model, file):
             raise ConfigError(

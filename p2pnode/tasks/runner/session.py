@@ -252,7 +252,10 @@ class TaskSession(Session):
         self._setup = None if learner_type.has_local_model and not resumed.steps else Setup()
         self._restore_training_state(resumed)
         self._task_name = settings.task
-        if resumed.checkpoint is None or not resumed.checkpoint.state.get(SUCCEEDED_KEY, True):
+        state = {SUCCEEDED_KEY: False} if resumed.checkpoint is None else resumed.checkpoint.state
+        has_succeeded = state.get(SUCCEEDED_KEY, True)
+        self._lacks_predecessor = has_succeeded is None and task.previous is None
+        if not (has_succeeded or self._lacks_predecessor):
             self._restore_predecessor(settings, directory)
         if resumed.checkpoint is None:
             self.warnings += swarm_buffers.notices()
@@ -350,7 +353,8 @@ class TaskSession(Session):
     def _collect_checkpoint(self) -> CheckpointContent:
         content = self._checkpointer.collect()
         content.state[TASK_KEY] = self._task_name
-        content.state[SUCCEEDED_KEY] = self._evaluator.predecessor is None
+        has_succeeded = self._evaluator.predecessor is None
+        content.state[SUCCEEDED_KEY] = None if self._lacks_predecessor else has_succeeded
         return content
 
     def _restore_predecessor(self, settings: TrainerSettings, directory: Path | None) -> None:
@@ -367,6 +371,7 @@ class TaskSession(Session):
             old = find_predecessor(data.task, self._schema, self._directory, make_task=make_task)
         except ConfigError as error:
             self.warnings.append(str(error))
+            self._lacks_predecessor = True  # The next start may name it.
             return
         if old is None:
             return

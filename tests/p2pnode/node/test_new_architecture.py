@@ -95,12 +95,9 @@ def test_an_edited_task_function_must_name_the_old_layers(tmp_path, caplog):
     marker = tmp_path / "edited"
     train_first_version(tmp_path, partial(edited_task, marker=marker))
     marker.touch()
-    with (
-        caplog.at_level(logging.WARNING),
-        start(tmp_path, partial(edited_task, marker=marker), "a"),
-    ):
+    task = partial(edited_task, marker=marker, rate=1e-7)
+    with caplog.at_level(logging.WARNING), start(tmp_path, task, "v2"):
         assert "Task(previous=...)" in caplog.text
 
-    task = partial(edited_task, marker=marker, rate=1e-7, names_previous=True)
-    with start(tmp_path, task, "a") as node:
+    with start(tmp_path, partial(task, names_previous=True), "v2") as node:
         assert accuracy(node) > GOOD_ACCURACY
