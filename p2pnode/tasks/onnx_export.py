@@ -54,7 +54,8 @@ def write_onnx(task: Task, path: Path) -> Signature:
     except ConfigError:
         raise
     except Exception as error:
-        cause = error.__cause__ or error  # torch wraps it in a page of general advice.
+        # torch wraps the cause in a page of general advice.
+        cause = error.__cause__ if isinstance(error.__cause__, Exception) else error
         raise _not_exportable(f"{type(cause).__name__}: {first_line(cause)}") from error
     graph = program.model.graph
     signature = {"inputs": _shapes(graph.inputs), "outputs": _shapes(graph.outputs)}
@@ -91,7 +92,7 @@ def _convert(task: Task) -> Any:
     )
     assert program is not None, "only the legacy exporter returns nothing"
     for value, dynamic in zip(program.model.graph.inputs, axes, strict=True):
-        if dynamic.get(0) == BATCH_AXIS and isinstance(value.shape[0], int):
+        if dynamic.get(0) == BATCH_AXIS and value.shape and isinstance(value.shape[0], int):
             raise _not_exportable("its code fixes the size of a batch")
     return program
 

@@ -27,7 +27,7 @@ from p2pnode.learning.scoring.scorer import Scorer, regression
 from p2pnode.learning.sparse.live_model import LiveModel
 from p2pnode.learning.sparse.vote import CROWD_MEMBERS_MIN
 from p2pnode.protocols.api.refit import LAYER_VALUES_MAX
-from p2pnode.protocols.encoding.streamed import StreamedModel, sources_of
+from p2pnode.protocols.encoding.streamed import StreamedModel
 from p2pnode.protocols.encoding.tensors import Model
 
 KEPT_KEY = "kept"  # In a checkpoint's state, and as the prefix of its tensors.
@@ -223,8 +223,7 @@ class Keeper:
             is_preferred = self._preferred_rounds > 0 or (is_served and self._usual_members > 0)
             state["model"] = [kept.statistics, kept.steps, kept.is_from_refit, is_preferred]
             if not is_served:
-                sources = sources_of(kept.weights).items()
-                tensors |= {f"{KEPT_KEY}.{name}": value for name, value in sources}
+                tensors |= {f"{KEPT_KEY}.{name}": value for name, value in kept.weights.items()}
         return {KEPT_KEY: state}
 
     def load(self, file: CheckpointFile) -> None:

@@ -133,7 +133,8 @@ class SparseRefitter(Refitter):
         if is_suspect or (is_earlier and not job.layer.is_whole and keeper.weights is not None):
             keeper.prefer()
         elif job.layer.weight:
-            snapshot = self._take_snapshot(job.cut) if job.cut else work and work.snapshot
+            held = None if work is None else work.snapshot
+            snapshot = held if job.cut is None else self._take_snapshot(job.cut)
             if snapshot is not None:
                 self._serve(job, snapshot)
         elif job.outcome in _WITHOUT_LAYER and work is not None:
