@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 
 from p2pnode.errors import with_hints
+from p2pnode.node.reporting.reports import has_training
 from p2pnode.node.startup.patience import (
     CONNECT_S_MAX,
     CONNECT_S_MIN,
@@ -87,9 +88,3 @@ class FirstModel:
         if core.active_count:
             return time.monotonic() < self._advanced_at + CONNECT_S_MAX
         return time.monotonic() < self._started_at + CONNECT_S_MIN
-
-
-def has_training(core: CoreStatus) -> bool:
-    """Return False while the shared model is the run's initial weights."""
-    ledger = core.of(LedgerStatus)
-    return bool(ledger.entries if ledger else core.age)

@@ -41,12 +41,13 @@ from p2pnode.network.discovery.sources import StaticAddresses
 from p2pnode.node import decisions, shutdown
 from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.driver import CoreDriver
-from p2pnode.node.first_model import FirstModel, has_training
+from p2pnode.node.first_model import FirstModel
 from p2pnode.node.reporting.aggregator_log import AggregatorLog
 from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
 from p2pnode.node.reporting.reports import (
     ReportStream,
     collect_report,
+    has_training,
     history_figures,
     measurements,
 )

@@ -10,6 +10,7 @@ from typing import Any
 
 from p2pnode.config.config import CUSTOM_LOOP
 from p2pnode.node.components import Components
+from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.status.measurements import REPORTED_PREFIX
@@ -138,3 +139,9 @@ def _history_metrics(parts: Components, report: NodeReport) -> dict[str, float |
     main = parts.ready.metric
     others = {name: value for name, value in reported.items() if name != main}
     return {main: report.test_metric, **others}
+
+
+def has_training(core: CoreStatus) -> bool:
+    """Return False while the shared model is the run's initial weights."""
+    ledger = core.of(LedgerStatus)
+    return bool(ledger.entries if ledger else core.age)

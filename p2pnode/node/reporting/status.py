@@ -18,9 +18,8 @@ from p2pnode.network.traffic import Traffic
 from p2pnode.network.transport import Transport
 from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
-from p2pnode.node.first_model import has_training
 from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
-from p2pnode.node.reporting.reports import collect_report
+from p2pnode.node.reporting.reports import collect_report, has_training
 from p2pnode.node.reporting.visitors import collect_visitors
 from p2pnode.notices import printable
 from p2pnode.protocols.api.events import Activity
