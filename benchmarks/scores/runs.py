@@ -62,7 +62,7 @@ def _autoencoder(shard: Shard) -> Task:
         test_data=data.test,
         loss=mse_loss,
         metric=lambda outputs, targets: recipe.r_squared(outputs, targets) / 100,
-        optimizer=partial(Adam, lr=0.02),
+        optimizer=partial(Adam, lr=0.005),
         schedule=lambda step: recipe.cosine(min(1.0, step / SHORT_PLAN)),
     )
 
