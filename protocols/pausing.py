@@ -18,7 +18,7 @@ from p2pnode.protocols.api.model_state import OWN_MODELS
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
-from p2pnode.protocols.waking import WakeRule
+from p2pnode.protocols.resting.waking import WakeRule
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Message, SignedOffer
 

@@ -37,6 +37,7 @@ from p2pnode.simulations.result import (
 )
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.node import Environment
+from p2pnode.simulations.swarm.plateaus import CHECK_S, Plateaus
 from p2pnode.simulations.swarm.swarm import SimulatedSwarm, start_times
 from p2pnode.simulations.training.distributed import ProcessPool, can_distribute
 from p2pnode.simulations.training.learners import SWARM, Learners
@@ -115,6 +116,8 @@ class Simulation:
         world.at(swarm.quiet_at, swarm.stop_training)
         if scenario.is_planned and not scenario.with_ledger:
             self.every(PLAN_CHECK_S, swarm.follow_plans)
+        if scenario.rests:
+            self.every(CHECK_S, Plateaus(self.environment, swarm).check)
         self.every(scenario.evaluate_s, self._evaluate)
         self.every(OVERLAY_SAMPLE_S, self._sample_overlay)
 

@@ -59,7 +59,7 @@ def describe_report(report: RefitReport, *, is_used: bool = False) -> str:
             return (
                 "not that of the earlier model which other members have kept, and which is better"
             )
-        case RefitOutcome.NO_GAIN:
+        case RefitOutcome.NO_GAIN | RefitOutcome.LATEST_IS_BEST | RefitOutcome.UNCOMPARED:
             return "as trained, because a refit was not clearly better"
         case RefitOutcome.LACKS_MEMBERS:
             return (

@@ -20,6 +20,10 @@ POLL_STEPS = 10
 # With 200, rounds of 10 steps lost ten points against publishing every update, and 3 lost none.
 BUDGET_ROUNDS_MIN = 64
 BUDGET_POLL_STEPS_MIN = 2
+# A budget of 50 steps still lost 6 to 11 points. It allows so few updates that a far larger swarm
+# can publish them all.
+SHORT_BUDGET_STEPS = 200
+SHORT_BUDGET_MEMBERS_FACTOR = 8
 STATED_ROUNDS = 2  # A member states the mean steps of this many.
 END_FRACTION = 0.75  # Of the members with which aggregation begins, so that it doesn't flap.
 END_S = 5.0  # For this long they must have been too few. Members may be starting together.
@@ -31,6 +35,12 @@ LATE_FRACTION_MAX = 0.25
 LATE_GROWTH = 1.5
 TIMELY_DECAY = 0.95
 FIRST_PERIOD_S = 1.0
+
+
+def members_to_begin(limit: int, privacy: PrivacySpent | None) -> int:
+    """Return how many members begin aggregation, given the usual limit and the own budget."""
+    is_short = privacy is not None and 0 < privacy.steps_max < SHORT_BUDGET_STEPS
+    return limit * SHORT_BUDGET_MEMBERS_FACTOR if is_short else limit
 
 
 def members_to_go_on(members_min: int) -> int:

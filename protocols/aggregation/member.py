@@ -18,6 +18,7 @@ from p2pnode.protocols.aggregation.aggregator import (
     COUNTED_POLLS,
     WAIT_FRACTION,
     Aggregator,
+    members_to_begin,
     members_to_go_on,
     poll_steps,
 )
@@ -113,7 +114,9 @@ class Aggregation:
         self._ledger = replicator.ledger
         self._training = training
         self._context = context
-        self._members_min = context.limits.aggregation_members_min
+        self._members_min = members_to_begin(
+            context.limits.aggregation_members_min, context.model.privacy
+        )
         self._election = Election(self._ledger, context.randomness)
         self._convergecast = Convergecast(code, replicator.peer_states)
         self._aggregator: Aggregator | None = None  # While this member has the role.

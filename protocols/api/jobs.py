@@ -90,14 +90,10 @@ class ModelTrained:
 
 @dataclass(frozen=True, slots=True)
 class TrainModel(Request[ModelTrained]):
-    """Take optimizer steps and write the model. Learning rate schedules use its `age`.
-
-    A driver may lengthen the round if exchanges are costly, but not beyond `steps_max`.
-    """
+    """Take optimizer steps and write the model. Learning rate schedules use its `age`."""
 
     steps: int
     age: int = 0
-    steps_max: float = math.inf
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +110,7 @@ class Merged:
         write_error: Why the merged model could not be written. The model is then unchanged.
         distance: See `MergeResult`.
         statistics: The kept model's running statistics on local data, as in `PooledStatistics`.
+        seconds: Duration of the job.
     """
 
     digest: Digest
@@ -127,6 +124,7 @@ class Merged:
     write_error: str = ""
     distance: float = math.nan
     statistics: bytes = field(default=b"", repr=False)
+    seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,6 +256,7 @@ class StepsTaken:
         has_new_variate: True if that update is the first of a control variate.
         refit_obstacle: Why the trainer would send no sums for a refit, or None if unknown.
         prefers_kept: True if an earlier model that the trainer has kept is the better one.
+        may_compare: True if the trainer can compare the shared model with a kept one.
     """
 
     first: int
@@ -282,6 +281,7 @@ class StepsTaken:
     has_new_variate: bool = False
     refit_obstacle: RefitObstacle | None = None
     prefers_kept: bool = False
+    may_compare: bool = False
 
 
 UNKNOWN_SAMPLES = 1024  # A header states this number exactly.
@@ -537,12 +537,14 @@ class MeasureLayer(Request[LayerMeasured]):
         layer: The leader's `LayerMeasured.layer`, or empty if this member is about to lead.
         question: The change of the layer, or empty in the first exchange.
         sends: False if the trainer must only hold the model, for a later `UseLayer`.
+        compares: True if this member is about to lead a comparison instead of a refit.
     """
 
     cut: ModelCut | None = None
     layer: bytes = b""
     question: bytes = field(default=b"", repr=False)
     sends: bool = True
+    compares: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

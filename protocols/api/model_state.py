@@ -130,7 +130,7 @@ class ModelState:
         has_published: True if that ledger had entries of this node when it started.
         copy_s: The time in which this node can send one copy of an update, or 0 if unknown.
         routes: The forwarder of its updates for each peer that has one; see `planned.routes`.
-        satisfied: The peers that have stated that they need no training; see `protocols.waking`.
+        satisfied: The peers that have stated that they need no training; see `resting`.
     """
 
     # `LearnedModel`, or a user's mode. Beside a ledger, these keep their first values.

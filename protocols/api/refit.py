@@ -13,6 +13,7 @@ LAYER_CLASSES_MAX = 1 << 12
 LAYER_BYTES_MAX = 4 * LAYER_VALUES_MAX
 WHOLE_MODEL = "*"  # In place of a name: the values are those of all shared parameters.
 LAYER_ID_BYTES = 8
+COMPARISON = b"\x00cmp"  # The start of a `FitPoll.layer` that asks for a comparison.
 TENSOR_NAME_BYTES_MAX = 512
 NAMED_CLASSES_MAX = 8
 EXCHANGES_MAX = 10  # In one refit.
@@ -28,6 +29,9 @@ class RefitOutcome(IntEnum):
     LACKS_CLASSES = 3
     HARMS_CLASSES = 4
     EARLIER_IS_BETTER = 5  # The model that members have kept from an earlier refit.
+    # A comparison ends with that outcome, or with one of these.
+    LATEST_IS_BEST = 6
+    UNCOMPARED = 7
 
 
 class RefitObstacle(Enum):
@@ -42,6 +46,16 @@ class RefitObstacle(Enum):
     NO_INPUTS = "no-inputs"  # The script's inputs can't be passed to its model again.
     OTHER_LOSS = "other-loss"  # The gradients are not those of a known cross-entropy.
     FEW_SAMPLES = "few-samples"
+
+    @property
+    def allows_comparison(self) -> bool:
+        """True if at most the last layer is in the way."""
+        return self in (
+            RefitObstacle.NONE,
+            RefitObstacle.NO_LAYER,
+            RefitObstacle.OTHER_LOSS,
+            RefitObstacle.FEW_SAMPLES,
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,12 +7,13 @@ Every offer gets a new sequence number, so a node never signs two models under o
 import math
 from collections.abc import Sequence
 
-from p2pnode.protocols.api.effects import ReportKind
+from p2pnode.protocols.api.effects import ReportKind, TrainModel
 from p2pnode.protocols.api.events import Merged, ModelTrained
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.gossip.offers import check_author
+from p2pnode.protocols.gossip.round_length import RoundLength
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.wire.fields import UINT_MAX
 from p2pnode.protocols.wire.identity import PeerId
@@ -61,6 +62,9 @@ class HarmCounts(dict[PeerId, int]):
 class LearnedModel:
     """Applies the results of training and merging to the core's `ModelState`.
 
+    Args:
+        adapts_steps: True if a round may be longer than requested; see `round_length`.
+
     Attributes:
         merges: Number of merges that were kept.
         merges_refused: Number of merges that were rolled back.
@@ -68,8 +72,9 @@ class LearnedModel:
         harm: Tracks authors whose models spoil merges.
     """
 
-    def __init__(self, context: ModeContext) -> None:
+    def __init__(self, context: ModeContext, *, adapts_steps: bool) -> None:
         self._context = context
+        self._length = RoundLength() if adapts_steps else None
         self._model = context.model
         self._samples = context.samples  # Grows if the data set does.
         self._raises = 0  # Of the sequence number, since this start.
@@ -78,11 +83,22 @@ class LearnedModel:
         self.distance = math.nan
         self.harm = HarmCounts(context.limits)
 
+    def request_steps(self, steps: int, steps_max: float, turn: Turn) -> None:
+        """Start a training job."""
+        if self._length is not None:
+            steps = self._length.choose(steps, model_size=self._model.size)
+        turn.add(TrainModel(int(min(steps, steps_max)), age=self._model.age))
+
     def take_steps(self, event: ModelTrained, turn: Turn) -> None:
         """Apply the result of local training."""
         model = self._model
         age_max = self._context.limits.age_max
         self._replace(event.digest, event.size, turn)
+        if self._length is not None:
+            publish_s = event.seconds - event.learning_s
+            self._length.record_training(
+                event.steps, learning_s=event.learning_s, publish_s=publish_s, loss=event.loss
+            )
         model.steps += event.steps
         model.age = min(model.age + event.steps, age_max)
         if event.samples:
@@ -92,6 +108,8 @@ class LearnedModel:
         """Apply the result of a merge, and return the offers among `inputs` that it used."""
         used = [offer for offer in inputs if offer.digest in event.used]
         self.distance = event.distance
+        if self._length is not None:
+            self._length.record_merge(duration_s=event.seconds, loss=event.loss)
         if event.kept:
             self._record_kept(used, turn)
         else:

@@ -18,6 +18,9 @@ first merges without steps, so that a swarm nearly agrees before it falls silent
 begins these merges again, and nothing prolongs them. A node that has missed the end replaces its
 model with that of a peer that has finished.
 
+A planned run ends for a node once its model is as old as the longest plan. A slow or restarted node
+would otherwise train on alone, and pull all models toward its own data.
+
 Sources: Ormándi, Hegedűs and Jelasity (2013) and Hegedűs, Danner and Jelasity (2021) on gossip
 learning; De Vos et al. (2023) on drawing new partners in each round.
 """
@@ -26,7 +29,7 @@ import math
 from collections.abc import Sequence
 from enum import Enum
 
-from p2pnode.protocols.api.effects import Merge, MergeInput, TrainModel
+from p2pnode.protocols.api.effects import Merge, MergeInput
 from p2pnode.protocols.api.events import Merged, ModelTrained
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.model_state import OWN_MODELS
@@ -36,7 +39,7 @@ from p2pnode.protocols.gossip.model_fetcher import ModelFetcher
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.gossip.weights import ClaimedAges, merge_weights
 from p2pnode.protocols.learning_mode import ModeContext
-from p2pnode.protocols.waking import WakeRule
+from p2pnode.protocols.resting.waking import WakeRule
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import remember
 from p2pnode.protocols.wire.messages import Offer, SignedOffer
@@ -92,7 +95,7 @@ class Rounds:
         self.phase = Phase.RESTING
         self.wake_rule = WakeRule(context)
         self._merged_ages: dict[PeerId, int] = {}  # The age of each author's last merged model.
-        self.local = LearnedModel(context)
+        self.local = LearnedModel(context, adapts_steps=settings.adapts_steps)
         self.ages = ClaimedAges()
         self._interval_s = max(settings.cycle_s, context.limits.round_s_min)
         self._next_round_at = context.now
@@ -119,7 +122,14 @@ class Rounds:
 
     @property
     def _steps_left(self) -> float:
-        return self.wake_rule.steps_left(self._model.steps)
+        return min(self.wake_rule.steps_left(self._model.steps), self._age_left)
+
+    @property
+    def _age_left(self) -> float:
+        pace = self._model.pace
+        return (
+            max(0, max(pace.plan, pace.longest_plan) - self._model.age) if pace.plan else math.inf
+        )
 
     @property
     def deadline(self) -> float:
@@ -204,6 +214,7 @@ class Rounds:
         assert 0 < event.size <= self._context.model_bytes_max, "the encoding exceeded its limit"
         self.local.take_steps(event, turn)
         self._steps_since_merge += event.steps
+        self._model.has_finished |= not self._age_left
         self.wake_rule.on_round(turn.now)
         self._merged_at = turn.now
         if event.steps:
@@ -230,6 +241,7 @@ class Rounds:
             )
             self.local.set_age(min(ages) if self._is_following(used) else age)
             self._steps_since_merge = 0
+        self._model.has_finished |= not self._age_left
         self._merged_at = turn.now
         if self._is_replaced and not event.kept:
             self._is_replaced = False  # Another member that has finished may still deliver.
@@ -283,8 +295,7 @@ class Rounds:
         self._training_started_at = turn.now
         fitting = round(self._interval_s / self._step_s) if self._step_s else 0
         steps = round_steps(self._settings.local_steps, self._model.age, fitting)
-        left = self._steps_left
-        turn.add(TrainModel(int(min(steps, left)), age=self._model.age, steps_max=left))
+        self.local.request_steps(steps, self._steps_left, turn)
 
     def _start_merge(self, turn: Turn) -> bool:
         """Start to merge the models that are ready. Return False if there are none."""

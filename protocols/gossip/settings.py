@@ -11,6 +11,7 @@ class GossipSettings:
     Attributes:
         local_steps: Optimizer steps per round; fewer while the model is young. MoDeST
             uses 5, and the variance correction paper 1.
+        adapts_steps: True if rounds grow while exchanges are costly; see `round_length`.
         fan_out: Active peers that receive an offer after each round. Gossip learning uses 1, and
             epidemic learning log2(n).
         merge_inputs_max: Received models per merge. The default is one less than the active view.
@@ -21,6 +22,7 @@ class GossipSettings:
     mode: ClassVar[str] = "models"
 
     local_steps: int = 20
+    adapts_steps: bool = False
     fan_out: int = 2
     merge_inputs_max: int = 4
     cycle_s: float = 0.0

@@ -127,7 +127,7 @@ class Aggregator:
         if result is not None:
             self._start(state, result, turn, share=state.next_share)
         elif base is not None:
-            self._start(state, base, turn, share=state.round.share, is_restart=True)
+            self.restart_from(state, base, turn)
         elif state.round.base not in state.requesters:  # An idle node has not requested it yet.
             self._routes.request_model(state, state.round.base, turn)
             state.restart_timeouts(turn.now)
@@ -138,9 +138,11 @@ class Aggregator:
     def restart_from_local_model(self, state: RoundState, turn: Turn) -> None:
         """Restart a round whose base model and result are both unavailable."""
         self.needs_restart = False
-        self._start(
-            state, self._local.publish(turn), turn, share=state.round.share, is_restart=True
-        )
+        self.restart_from(state, self._local.publish(turn), turn)
+
+    def restart_from(self, state: RoundState, base: CachedModel, turn: Turn) -> None:
+        """Begin another attempt at the round, with this base model."""
+        self._start(state, base, turn, share=state.round.share, is_restart=True)
 
     @property
     def _can_count_members(self) -> bool:

@@ -8,7 +8,7 @@ step happens.
 import math
 from collections.abc import Sequence
 
-from p2pnode.protocols.api.effects import Merge, MergeInput, TrainModel
+from p2pnode.protocols.api.effects import Merge, MergeInput
 from p2pnode.protocols.api.events import Merged, ModelTrained
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.gossip.local_model import LearnedModel
@@ -81,8 +81,8 @@ class RoundModel(LearnedModel):
         rounds: Number of rounds in which this node has trained.
     """
 
-    def __init__(self, context: ModeContext, cache: ModelCache) -> None:
-        super().__init__(context)
+    def __init__(self, context: ModeContext, cache: ModelCache, *, adapts_steps: bool) -> None:
+        super().__init__(context, adapts_steps=adapts_steps)
         self._cache = cache
         self._validation = ValidationBackoff()
         self.merged = MergedVersions(context.limits)
@@ -137,10 +137,10 @@ class RoundModel(LearnedModel):
         self.set_age(max(self._model.age, round_.age))
 
     def train(self, steps: int, steps_max: float, turn: Turn) -> None:
-        """Start a training job; see `TrainModel`."""
+        """Start a training job."""
         self.job = Phase.TRAINING
         self.last_base = None
-        turn.add(TrainModel(int(min(steps, steps_max)), self._model.age, steps_max))
+        self.request_steps(steps, steps_max, turn)
 
     def aggregate(self, inputs: tuple[CachedModel, ...], turn: Turn) -> None:
         """Merge the trainers' models, weighted by sample count but never above the local model."""

@@ -14,7 +14,8 @@ satisfied node leads no round, and trains only in those of an unsatisfied one; s
 If no successor wants to go on, the next round is a *last round*, in which all members adopt the
 result exactly. That happens at the end of a run, and whenever the swarm comes to rest. A plan
 counts the steps of the shared model, because a member takes only those for which it is sampled. A
-member that has finished repeats the last round for one that has missed it.
+member that has finished repeats the last round for one that has missed it. If its model never
+arrives, a member that has the base model of the round before starts again from that.
 
 If the aggregator's heartbeats stop, a trainer restarts the round, and models that were already
 trained still count. A partitioned swarm does this on both sides. When the sides reconnect, the
@@ -52,10 +53,12 @@ from p2pnode.protocols.modest.model_cache import CachedModel, ModelCache
 from p2pnode.protocols.modest.ordering import ROUND_MODULUS
 from p2pnode.protocols.modest.round_state import ANSWER_S_MAX, RoundState
 from p2pnode.protocols.modest.routes import RoundRoutes
+from p2pnode.protocols.modest.sampling import NUM_POSITIONS
 from p2pnode.protocols.modest.settings import ModestSettings
 from p2pnode.protocols.modest.timing import RoundTiming
-from p2pnode.protocols.waking import WakeRule
+from p2pnode.protocols.resting.waking import WakeRule
 from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import ForwardedOffer, Message, SignedOffer
 
 # Up to this round-trip time, the default timeouts (1.5 s without a heartbeat) cover four hops.
@@ -63,6 +66,7 @@ NOMINAL_ROUND_TRIP_S = 0.25
 REST_ROUNDS = 20
 # At the end, a member keeps its own model if the last one has not begun to arrive by then.
 LAST_MODEL_WAIT_S = 60.0
+REPLACEMENT_WAIT_S = 25.0  # Up to twice that, by sample position, before it replaces the author.
 
 
 class ModestMode(LearningMode):
@@ -82,9 +86,10 @@ class ModestMode(LearningMode):
         self._wake_rule = WakeRule(context)
         self._was_paused = False
         self._joined_at = context.now  # The current round, or after a pause in it.
+        self._earlier_base: Digest | None = None  # During a last round, that of the round before.
 
         self._cache = ModelCache(context, settings.trainers, self._on_model_complete)
-        self._local = RoundModel(context, self._cache)
+        self._local = RoundModel(context, self._cache, adapts_steps=settings.adapts_steps)
         self._routes = RoundRoutes(context, settings, self._local, self._cache)
         self._timing = RoundTiming(context, settings, self._local, self._cache)
         self._follower = Follower(
@@ -163,6 +168,10 @@ class ModestMode(LearningMode):
                 turn.send(peer, signed)
         if previous is not None and previous.round.base != round_.base:
             needed = {model.offer.digest for model in self._local.merging} | {round_.base}
+            is_first_last = round_.is_last and not (previous.round.is_last or round_.attempt)
+            self._earlier_base = previous.round.base if is_first_last else None
+            if self._earlier_base is not None:
+                needed.add(self._earlier_base)
             self._cache.drop(lambda offer: offer.digest not in needed, turn)
         if announcer is not None and not round_.is_last:
             self._wake_rule.on_update(round_.aggregator, turn.now)
@@ -311,6 +320,24 @@ class ModestMode(LearningMode):
             self._aggregator.restart_from_local_model(self._state, turn)
 
     @property
+    def _replacement_at(self) -> float:
+        """When this node gives up on the author of the last round."""
+        state = self._state
+        if state is None or self._earlier_base is None or self._paused:
+            return math.inf
+        is_coming = self._cache.is_fetching(state.round.base) or self._cache.get(state.round.base)
+        has_it = self._local.last_base == state.round.base
+        if has_it or is_coming or self._context.model.pace.final_sources:
+            return math.inf
+        return self._joined_at + REPLACEMENT_WAIT_S * (1 + state.position(self._me) / NUM_POSITIONS)
+
+    def _replace_last_round(self, turn: Turn) -> None:
+        base = None if self._earlier_base is None else self._cache.get(self._earlier_base)
+        self._earlier_base = None
+        if self._state is not None and base is not None:
+            self._aggregator.restart_from(self._state, base, turn)
+
+    @property
     def _ready_at(self) -> float:
         """When this node has adopted the model of its last round, or gives that up."""
         state = self._state
@@ -356,7 +383,7 @@ class ModestMode(LearningMode):
         if self._was_paused != self._paused or self._owes_last_round:
             return now
         gives_up_at = self._final_model_due_at if self._final_model_due_at > now else math.inf
-        return min(self._readiness_at, self._round_deadline, gives_up_at)
+        return min(self._readiness_at, self._round_deadline, gives_up_at, self._replacement_at)
 
     @property
     def _round_deadline(self) -> float:
@@ -380,6 +407,8 @@ class ModestMode(LearningMode):
         self._follow_pause(turn)
         if self._owes_last_round:
             self._repeat_last_round(turn)
+        if turn.now >= self._replacement_at:
+            self._replace_last_round(turn)
         self._tick_round(turn)
         self._state_readiness(turn.now)
 

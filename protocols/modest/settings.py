@@ -14,6 +14,7 @@ class ModestSettings:
         trainers: Trainers per round, including the aggregator. The paper uses 10.
         local_steps: Optimizer steps per trainer. The paper uses 5; the default matches `models`
             mode.
+        adapts_steps: As in `models` mode.
         cycle_s: Minimum time between the starts of two rounds. `Limits.round_s_min` also applies.
     """
 
@@ -21,6 +22,7 @@ class ModestSettings:
 
     trainers: int = 10
     local_steps: int = 20
+    adapts_steps: bool = False
     cycle_s: float = 0.0
 
     def __post_init__(self) -> None:

@@ -5,6 +5,10 @@
 3. The leader's trainer takes a step, and asks for the sums at the new layer.
 4. After at most ten exchanges, the leader signs the result, and `results` brings it to all.
 
+A *comparison* is the same with one exchange and no layer. It finds out whether the model that the
+members have kept is better than the current one. It takes the place of a refit that is impossible
+or not worth its cost.
+
 A member that can't send sums still passes messages on, and uses the result. At the end of a run,
 the members agree on the layer together with the ledger. A member that prefers the model that it has
 kept then signs all of that as a result, so that all get the same.
@@ -68,11 +72,9 @@ OUTDATED_COPY_S = 60.0  # After a reunion, a refit may still find it to be the b
 LEADS_MAX = 2  # For one model, and for one wait of a script.
 BEYOND_ROUNDS_MAX = 8  # That a member takes out of its sum to get the poll's model.
 _SILENT = (RefitObstacle.OFF, RefitObstacle.DROPS_ROUNDS, RefitObstacle.OTHER_MODEL)
-_INCONCLUSIVE = (
-    RefitOutcome.LACKS_MEMBERS,
-    RefitOutcome.LACKS_CLASSES,
-    RefitOutcome.EARLIER_IS_BETTER,
-)
+_FAILED = (RefitOutcome.LACKS_MEMBERS, RefitOutcome.LACKS_CLASSES)
+_INCONCLUSIVE = (*_FAILED, RefitOutcome.EARLIER_IS_BETTER, RefitOutcome.UNCOMPARED)
+_COMPARED = (RefitOutcome.LATEST_IS_BEST, RefitOutcome.UNCOMPARED)
 
 
 class Refit:
@@ -106,6 +108,8 @@ class Refit:
         self._number = 0  # The highest of any poll.
         self._obstacle = obstacle  # As the trainer has last reported.
         self._corrects_drift = False
+        self._may_compare = False
+        self._compares = False  # True if the last poll that it has led was for a comparison.
         self._report: RefitReport | None = None
         # The shared model, and what this member has done for it.
         self._basis: tuple[bytes, bytes] | None = None
@@ -130,6 +134,7 @@ class Refit:
         """Record whether the trainer could send sums."""
         self._obstacle = result.refit_obstacle or self._obstacle
         self.serving.prefers_kept = result.prefers_kept
+        self._may_compare = result.may_compare
         self._occasions.on_trained(result.steps)
         if not result.is_partial:
             self._corrects_drift = result.drift is Drift.CORRECTED
@@ -218,10 +223,11 @@ class Refit:
 
     def _finish(self, fit: Fit, result: Result, turn: Turn) -> None:
         self._tree.finish(fit, result.data, turn)
-        self._report = result.body.report
         self._witnessed = result.id
-        is_earlier = result.body.report.outcome is RefitOutcome.EARLIER_IS_BETTER
-        self._occasions.on_result(is_useful=result.has_layer or is_earlier)
+        if not fit.poll.is_comparison:
+            self._report = result.body.report
+            is_earlier = self._report.outcome is RefitOutcome.EARLIER_IS_BETTER
+            self._occasions.on_refit_ended(is_useful=result.has_layer or is_earlier)
         if not fit.poll.is_training:
             self.results.offer(result, turn.now)
         elif self._held == (result.body.model, True):
@@ -370,7 +376,8 @@ class Refit:
         if not self._context.active:
             return False
         has_ended = self.results.is_final or self._rounds.pace.has_missed_end
-        return self.obstacle is RefitObstacle.NONE and not has_ended
+        may_compare = self._may_compare and self.obstacle.allows_comparison
+        return (may_compare or self.obstacle is RefitObstacle.NONE) and not has_ended
 
     @property
     def _lacks_result(self) -> bool:
@@ -381,6 +388,8 @@ class Refit:
             return False
         current = self.results.current
         if current is None:
+            return True
+        if self._may_compare and current.body.report.outcome in _FAILED:
             return True
         is_open = current.body.report.outcome in _INCONCLUSIVE and not current.body.layer.is_whole
         return is_open and current.id != self._witnessed
@@ -422,8 +431,9 @@ class Refit:
         result = self.serving.result or self.results.current
         is_whole = result is not None and result.body.layer.is_whole
         is_kept = self.serving.prefers_kept and not self._rounds.pace.plan
+        report = None if result is None else result.body.report
         return RefitStatus(
-            report=self._report if result is None else result.body.report,
+            report=self._report if report is None or report.outcome in _COMPARED else report,
             is_used=self.serving.result is not None and not self.serving.is_refused,
             serves_earlier=is_whole or is_kept,
             obstacle=self.obstacle,
@@ -466,7 +476,13 @@ class Refit:
         if self._lacks_result and now >= self._due_at:
             self._leads += 1
             self._wanted_leads += 1
-        elif self._has_different_data and occasions.is_interval_over:
+            current = self.results.current
+            has_failed = current is not None and current.body.report.outcome in _FAILED
+            self._compares = has_failed and self._may_compare
+        elif (self._has_different_data or self._may_compare) and occasions.is_interval_over:
+            self._compares = not (self._has_different_data and occasions.is_refit_due)
+            if self._compares and not self._may_compare:
+                return
             counts = self._subject.list_counts()
         else:
             return
@@ -489,7 +505,8 @@ class Refit:
     def _measure_job(self, fit: Fit, *, is_applied: bool) -> MeasureLayer | None:
         poll = fit.poll
         sends = self.obstacle not in _SILENT
-        job = MeasureLayer(layer=poll.layer, question=fit.question, sends=sends)
+        compares = fit.is_leader and self._compares
+        job = MeasureLayer(layer=poll.layer, question=fit.question, sends=sends, compares=compares)
         held = (poll.model, poll.is_training)
         if held == self._held or not (sends or poll.is_training):
             return job

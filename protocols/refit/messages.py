@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Annotated
 
-from p2pnode.protocols.api.refit import EXCHANGES_MAX, LAYER_BYTES_MAX, LAYER_ID_BYTES
+from p2pnode.protocols.api.refit import COMPARISON, EXCHANGES_MAX, LAYER_BYTES_MAX, LAYER_ID_BYTES
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.wire.fields import Cap, exactly, malformed
 from p2pnode.protocols.wire.identity import PeerId
@@ -39,7 +39,7 @@ class FitPoll(Message):
         model: Identifies the ledger and the running statistics.
         entries: The number of entries in that ledger.
         counts: The logs that have grown last, if training goes on. Otherwise it is empty.
-        layer: A hash of the layer's tensor names.
+        layer: A hash of the layer's tensor names, or `COMPARISON` and a hash of the kept model.
         wait_ms: How long the sender waits for each answer.
     """
 
@@ -55,6 +55,11 @@ class FitPoll(Message):
     def is_training(self) -> bool:
         """True if the members go on training during the refit."""
         return bool(self.counts)
+
+    @property
+    def is_comparison(self) -> bool:
+        """True if the members only compare two models."""
+        return self.layer.startswith(COMPARISON)
 
     @property
     def wait_s(self) -> float:

@@ -5,7 +5,9 @@
 | the end of an epoch, or of the run | the current one | until the next update |
 | a rest in an open-ended run | the current one | until the next refit |
 | every few rounds of such a run, if the members' data differ | that of one moment | likewise |
-| each quarter of a planned run, if they differ | likewise | only if members stay away |
+| each quarter of a planned run, if the data differ | likewise | only if members stay away |
+
+Tasks in an open-ended run have a comparison in each interval without a refit.
 
 Each member waits a random time first, so that even a large swarm has few rival leaders.
 """
@@ -71,6 +73,7 @@ class Occasions:
         self._update_entries = update_entries
         self._changed_at = context.now
         self._fitted_entries = subject.entries
+        self._refit_entries = subject.entries  # Like the former, but without comparisons.
         self._misses = 0
         self._position = 0.0  # This member's fraction of its plan.
         self._fitted_position = 0.0
@@ -98,8 +101,9 @@ class Occasions:
         self._fitted_entries = self._subject.entries
         self._fitted_position = self._position
 
-    def on_result(self, *, is_useful: bool) -> None:
-        """Record the end of a refit."""
+    def on_refit_ended(self, *, is_useful: bool) -> None:
+        """Record the result of a refit."""
+        self._refit_entries = self._fitted_entries
         self._misses = 0 if is_useful else min(MISSES_MAX, self._misses + 1)
 
     @property
@@ -122,7 +126,7 @@ class Occasions:
             return self._changed_at + END_S * (1 + self._wait)
         if not self._is_at_rest:
             return math.inf
-        new_rounds = (self._subject.entries - self._fitted_entries) / self.round_entries
+        new_rounds = (self._subject.entries - self._refit_entries) / self.round_entries
         if self._misses and 0 < new_rounds < ROUNDS_MIN << self._misses:
             return math.inf  # Otherwise each brief waking would cost another futile refit.
         return self._changed_at + REST_S * (1 + self._wait)
@@ -137,8 +141,16 @@ class Occasions:
             return False  # They would change under the fitted model.
         if rounds.pace.plan:
             return self._is_part_over
-        due = self._interval_rounds * (1 << self._misses) + self._wait
+        due = self._interval_rounds + self._wait
         return self._subject.entries - self._fitted_entries >= due * self.round_entries
+
+    @property
+    def is_refit_due(self) -> bool:
+        """False if the last refits were futile, so that this interval has at most a comparison."""
+        if self._rounds.pace.plan or not self._misses:
+            return True
+        due = self._interval_rounds * (1 << self._misses) + self._wait
+        return self._subject.entries - self._refit_entries >= due * self.round_entries
 
     @property
     def _is_part_over(self) -> bool:

@@ -41,6 +41,7 @@ from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.replication.events import BatchAdded, CutOff, PeerJoined, ReplicationEvent
 from p2pnode.protocols.replication.replicator import Replicator
+from p2pnode.protocols.resting.waking import WakeRule
 from p2pnode.protocols.rounds.delivery import Delivery
 from p2pnode.protocols.rounds.forecast import Forecaster, updates_left
 from p2pnode.protocols.rounds.participants import Participants
@@ -50,7 +51,6 @@ from p2pnode.protocols.rounds.throttle import Throttle
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.stride import PERSISTENT_DROPS
 from p2pnode.protocols.sparse.sync_interval import open_round_steps
-from p2pnode.protocols.waking import WakeRule
 from p2pnode.protocols.wire.entries import EntryCode
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits

@@ -109,6 +109,9 @@ class Learning:
 
     mode: Code = one_of((DEFAULT_MODE, *LEARNING_MODES), "The learning mode.")
     local_steps: int = number(20, "Steps per round, except in sparse mode.", low=1)
+    adapts_steps: bool = key(
+        False, "Whether rounds grow while merges are costly, as for a daemon without local_steps."
+    )
     cycle_s: float = number(0.0, "Minimum interval between rounds.")
     steps: tuple[int, ...] = key(
         (), "The nodes' plans, repeated as needed. The run then ends with them, or at `seconds`."
@@ -118,6 +121,7 @@ class Learning:
     patience_s: float = as_in_daemon("patience_s", "With steps: the wait for a failed node.")
     outer_step: str = one_of(OUTER_STEPS, "As the daemon's `sparse.outer_step`.")
     refit: bool = key(True, "As the daemon's.")
+    on_plateau: str = one_of(("continue", "auto"), "As the daemon's, but with another default.")
 
 
 @dataclass(frozen=True, kw_only=True)

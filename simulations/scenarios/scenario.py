@@ -147,6 +147,11 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
         lists = {name: list(value) for name, value in values.items() if isinstance(value, tuple)}
         return values | lists | names | {"private": private}
 
+    @property
+    def rests(self) -> bool:
+        """True if nodes stop training at a plateau."""
+        return self.on_plateau == "auto"
+
     def mode_settings(self, code: str) -> ModeSettings:
         """Return the learning mode's settings. `code` is the name of the ledger's entry code."""
         derived = {"code": code, "self_weight": self.self_weight or None}
@@ -252,6 +257,8 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
         yield "mode", "outlier_kind needs mode=sparse."
     if scenario.is_planned and scenario.quiet_s:
         yield "steps", "steps and epochs need quiet_s=0."
+    if scenario.rests and (scenario.is_planned or scenario.private or scenario.baseline):
+        yield "on_plateau", "on_plateau=auto needs a swarm without steps, epochs or private."
     if scenario.steps and scenario.epochs:
         yield (
             "epochs",

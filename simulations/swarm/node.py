@@ -332,15 +332,17 @@ class SimulatedNode:
         blob = self._store_model(data)
         self._presented = before if self._is_merged else blob
         self._is_merged = False
-        return ModelTrained(blob.digest, blob.size, steps, loss)
+        seconds = self.job_s
+        return ModelTrained(
+            blob.digest, blob.size, steps, loss, seconds=seconds, learning_s=seconds
+        )
 
     def _merged(self, result: Merged, data: bytes) -> Merged:
         if result.kept:
             self._presented = self._store_model(data)
             self._is_merged = True
-        return replace(
-            result, leaves=()
-        )  # As with `ModelTrained`, the core gets them from the cache.
+        # As with `ModelTrained`, the core gets the leaves from the cache.
+        return replace(result, leaves=(), seconds=self.job_s)
 
     # --- disk -------------------------------------------------------------------------------------
 

@@ -99,6 +99,7 @@ class SimulatedSwarm:
         # When nodes stop training, so that their models can converge.
         self.quiet_at = scenario.seconds - scenario.quiet_s if scenario.quiet_s else math.inf
         self._have_all_stopped = False
+        self._longest_plan = max(map(environment.trainers.plan, range(identities)))
         self._channels = 0 if code is not None else environment.learners.statistics(0).channels
         self.observer = Observer[SimulatedNode]()
 
@@ -164,7 +165,8 @@ class SimulatedSwarm:
         modes = [self._mode]
         if self._scenario.share_status:
             modes.append(PresenceSettings(f"node {index}"))
-        if has_records := self._scenario.is_planned and self._scenario.with_ledger:
+        has_records = self._scenario.is_planned and self._scenario.with_ledger
+        if has_records or self._scenario.rests:
             modes.append(self._progress_settings(index))
         if self._scenario.refit and not (
             self._scenario.with_ledger or isinstance(self._mode, UserMode)
@@ -213,10 +215,11 @@ class SimulatedSwarm:
 
     def _pace(self, index: int) -> Pace:
         """Without a ledger, the swarm stands in for the progress records, which are costly."""
-        if self._scenario.with_ledger:
+        if self._scenario.with_ledger or self._scenario.rests:
             return OPEN_ENDED
         plan = self._environment.trainers.plan(index)
-        pace = Pace(plan=plan, steps_max=0 if index in self.without_data else plan or math.inf)
+        steps_max = 0 if index in self.without_data else plan or math.inf
+        pace = Pace(plan=plan, longest_plan=self._longest_plan, steps_max=steps_max)
         if self._have_all_stopped and index not in self.byzantine:  # Attackers go on.
             return replace(pace, end_reason=EndReason.DONE, has_end=True, have_all_stopped=True)
         return pace
@@ -227,7 +230,8 @@ class SimulatedSwarm:
             name=f"node {index}",
             plan=self._environment.learners.plan(index),
             patience_s=scenario.patience_s,
-            min_members=scenario.min_members or scenario.nodes,
+            min_members=scenario.min_members or (scenario.nodes if scenario.is_planned else 1),
+            has_ledger=scenario.with_ledger,
             keeps_pace=scenario.mode == "sparse",
         )
 
@@ -297,7 +301,7 @@ class SimulatedSwarm:
             self._stop_training(node)
 
     def _stop_training(self, node: SimulatedNode) -> None:
-        if self._scenario.with_ledger:
+        if self._scenario.with_ledger or self._scenario.rests:
             node.handle(Pause(True, PauseReason.WAITING))
         else:
             node.handle(PaceSet(self._pace(node.index)))

@@ -357,6 +357,11 @@ class Learners:
         """Decode a received model."""
         return dict(self._encoding.decode(self.schema, data))
 
+    @property
+    def test_samples(self) -> int:
+        """The number of samples behind a score."""
+        return len(self._test)
+
     def evaluate(self, row: int, state: State) -> Score:
         """Score a row's model on the test data. Consecutive equal models are evaluated once."""
         latest = self._latest

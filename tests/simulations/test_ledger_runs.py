@@ -193,3 +193,17 @@ def test_sybil_entries_count_only_in_an_open_swarm() -> None:
     assert invited.accuracy_mean > opened.accuracy_mean + 0.05
     invited_entries, opened_entries = (result.ledger.entries for result in found if result.ledger)
     assert opened_entries > 3 * invited_entries
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("steps", "is_aggregated"), [(50, False), (400, True)])
+def test_a_fleet_with_a_short_privacy_budget_publishes_every_update(steps, is_aggregated) -> None:
+    scenario = Scenario(
+        nodes=6,
+        hidden=(8,),
+        private={"epsilon": 8, "steps": steps},
+        limits={"aggregation_members_min": 4},
+        seconds=4.0,
+        evaluate_s=1e6,
+    )
+    assert bool(run(scenario).ledger.aggregated) == is_aggregated

@@ -13,6 +13,7 @@ from p2pnode.protocols.api.events import Pause, PauseReason
 from p2pnode.protocols.modest.messages import Round
 from p2pnode.protocols.modest.mode import ModestMode
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
+from p2pnode.protocols.resting import daemon, plateau
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation, run
 from p2pnode.tasks.digits import digits
@@ -85,6 +86,65 @@ def test_a_member_that_trains_on_alone_returns_to_its_own_statistics() -> None:
         simulation.nodes[index].stop(silent=True)
     simulation.world.run(30.0)
     assert not simulation.nodes[0].statistics.values
+
+
+@pytest.mark.parametrize("ending", [{"steps": (100,)}, {"quiet_s": 180.0}], ids=["plan", "finish"])
+def test_the_dead_author_of_the_last_round_is_replaced(ending, monkeypatch) -> None:
+    simulation = Simulation(
+        Scenario(mode="modest", seconds=200.0, **SKEWED | {"nodes": 6} | ending)
+    )
+    enter_round = ModestMode._enter_round
+
+    def kill_author(mode, round_, *arguments):
+        if round_.is_last and round_.aggregator != mode._me and len(simulation.swarm.alive) == 6:
+            [author] = [node for node in simulation.swarm.alive if node.peer == round_.aggregator]
+            author.stop(silent=True)
+        enter_round(mode, round_, *arguments)
+
+    monkeypatch.setattr(ModestMode, "_enter_round", kill_author)
+    result = simulation.run()
+    assert result.nodes == 5
+    assert spread(simulation) == 0
+    assert result.series[-1].accuracy_min > 0.5
+
+
+def test_a_slow_member_does_not_train_on_alone() -> None:
+    keys = SKEWED | {"nodes": 4, "steps": (300,), "slowness": (1, 1, 1, 4)}
+    simulation = Simulation(Scenario(mode="models", seconds=200.0, **keys))
+    assert not simulation.run().failures
+    statuses = [status for _, status in simulation.swarm.statuses()]
+    assert [status.age for status in statuses] == [300] * 4
+    assert statuses[3].steps < 150
+
+
+def test_a_short_plan_counts_in_full_although_the_model_is_older() -> None:
+    keys = SKEWED | {"nodes": 3, "steps": (300, 300, 40), "slowness": (1, 1, 4)}
+    simulation = Simulation(Scenario(mode="models", seconds=200.0, **keys))
+    assert not simulation.run().failures
+    assert simulation.swarm.steps(simulation.nodes[2]) == 40
+
+
+def test_rounds_grow_while_merges_are_costly_and_harmless() -> None:
+    def merges(**keys):
+        scenario = Scenario(mode="models", nodes=3, alpha=0.0, hidden=(16,), seconds=30.0, **keys)
+        result = run(replace(scenario, step_s=0.01, merge_s=0.1, evaluate_s=1e6))
+        return result.merges / result.series[-1].steps
+
+    assert merges(adapts_steps=True) < 0.8 * merges()
+
+
+@pytest.mark.parametrize("mode", ["sparse", "models", "modest"])
+def test_simulated_daemons_rest_at_a_plateau(mode: str, monkeypatch) -> None:
+    monkeypatch.setattr(daemon, "PATIENCE_STEPS_MIN", 100)
+    monkeypatch.setattr(plateau, "IMPROVEMENT_MIN", 10)  # This loss falls for minutes.
+    keys = SKEWED | {"nodes": 3, "alpha": 0.0, "on_plateau": "auto"}
+    simulation = Simulation(Scenario(mode=mode, seconds=100.0, **keys))
+    simulation.world.run(40.0)
+    steps = [node.steps_done for node in simulation.swarm.alive]
+    simulation.world.run(60.0)
+    assert [node.steps_done for node in simulation.swarm.alive] == steps
+    assert min(steps) >= 100
+    assert spread(simulation) <= 0.02
 
 
 def test_a_member_that_was_paused_for_long_still_gets_the_last_model() -> None:

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pnode.node.jobs.bursts import BurstSchedule, Reading
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.core.core import Core
+from p2pnode.protocols.resting.bursts import BurstSchedule, Reading
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.tasks.evaluation import evaluate_module

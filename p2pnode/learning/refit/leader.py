@@ -14,6 +14,7 @@ from dataclasses import replace
 import numpy as np
 
 from p2pnode.learning.refit.census import Census, Memory, Question
+from p2pnode.learning.refit.comparison import COMPARED_SHARE_MIN, Quality, is_earlier_better
 from p2pnode.learning.refit.records import Part
 from p2pnode.learning.refit.solver import Quorum, Solver
 from p2pnode.learning.refit.totals import Totals
@@ -24,14 +25,10 @@ MISSING_SHARE_MIN = 0.1  # Of the samples. With less, a refit that has its quoru
 # The shift of the class frequencies, as a fraction of that if the missing classes were disjoint.
 LABEL_SHIFT_MIN = 0.25
 LABEL_SKEW_MIN = 0.15  # Above this, the labels of the present members explain the drift.
-COMPARED_SHARE_MIN = 0.95  # Of the samples. With less, the kept model may lack a newcomer's data.
 COVERED_FRACTION_MIN = 0.1  # Of a class's samples. With fewer, it is forgotten without a refit.
 FORGOTTEN_LOSS = 8.0  # In nats.
 # Added for such a class even after a refit. Its few samples are known by heart, and prove little.
 THIN_CLASS_LOSS = 1.0
-# If nobody is missing, the kept model needs this fraction of the loss, and about the accuracy.
-KEPT_LOSS_MAX = 0.97
-ACCURACY_TOLERANCE = 0.005
 _INCOMPLETE = (RefitOutcome.LACKS_MEMBERS, RefitOutcome.LACKS_CLASSES)
 
 
@@ -124,8 +121,8 @@ class Leader:
             return scores.means(self._weights)[0] < new_loss + doubt
         if scores.weights.sum() < COMPARED_SHARE_MIN * self._first.held_out_weights.sum():
             return False
-        loss, accuracy = scores.means(self._first.weights)
-        return loss < KEPT_LOSS_MAX * new_loss and accuracy >= solver.accuracy - ACCURACY_TOLERANCE
+        kept = Quality(*scores.means(self._first.weights))
+        return is_earlier_better(kept, Quality(new_loss, solver.accuracy))
 
     def _estimate_loss_without_refit(self) -> float:
         first = self._first

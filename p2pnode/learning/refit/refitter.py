@@ -64,6 +64,7 @@ class Work:
     records: Records | None = None
     kept_records: Records | None = None  # The same samples, as the kept model sees them.
     leader: Leader | None = None
+    is_compared: bool = False  # True if the last sums were for a comparison.
 
 
 class Refitter(ABC):
@@ -157,12 +158,7 @@ class Refitter(ABC):
         obstacle = self._find_obstacle()
         source = self._source
         layer = source.layer if source and job.sends and obstacle is RefitObstacle.NONE else None
-        if job.cut is not None:
-            self._work = None  # First, because it may hold a copy.
-            is_needed = layer is not None or (job.cut.is_copied and bool(job.layer))
-            snapshot = self._take_snapshot(job.cut) if is_needed else None
-            self._work = None if snapshot is None else Work(snapshot)
-        work = self._work
+        work = self._hold(job, is_measured=layer is not None)
         if work is None or source is None or layer is None or job.layer not in (b"", _id_of(layer)):
             return LayerMeasured(obstacle=obstacle)
         if source.is_immediate:
@@ -172,8 +168,17 @@ class Refitter(ABC):
             return LayerMeasured(is_pending=True)
         if not job.question:
             work.leader = None
+            work.is_compared = False
         sums = self._sums_at(work, job.question)
         return LayerMeasured(sums=sums, layer=_id_of(layer), obstacle=work.obstacle)
+
+    def _hold(self, job: MeasureLayer, *, is_measured: bool) -> Work | None:
+        if job.cut is not None:
+            self._work = None  # First, because it may hold a copy.
+            is_needed = is_measured or (job.cut.is_copied and bool(job.layer))
+            snapshot = self._take_snapshot(job.cut) if is_needed else None
+            self._work = None if snapshot is None else Work(snapshot)
+        return self._work
 
     def _observe(self, work: Work, source: RefitSource) -> None:
         count = self._count_samples(work.snapshot, source)

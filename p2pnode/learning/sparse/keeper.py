@@ -2,9 +2,10 @@
 
 A model forgets the data of a member that stays away. Nobody can measure that, and the others' own
 scores even rise. So each member holds on to the model of the last refit. Without one, it copies the
-shared model when it notices a departure. It prefers that model
+shared model when it notices a departure. A task also keeps the winner of each comparison, because
+its model may overfit. A member prefers the kept model
 
-* if a refit has found it to be better than the current one; see `refit.leader`;
+* if that has been found to be better than the current one; see `refit.leader` and `comparison`;
 * once members have been missing for a few rounds, if client drift has shown that their data differ,
   and until they have been back for a few rounds.
 
@@ -106,6 +107,19 @@ class Keeper:
         return not self._host.has_local_layers and (self.is_small or not self._is_planned())
 
     @property
+    def may_compare(self) -> bool:
+        """True for a task in an open-ended run. A script or a plan decides itself when to stop."""
+        source = self._host.refit_source
+        is_task = source is not None and source.is_immediate and self._scorer.is_cheap
+        return is_task and self.may_keep and not self._is_planned()
+
+    @property
+    def is_waiting(self) -> bool:
+        """True while members with other data are missing."""
+        usual = self._usual_members
+        return usual > 0 and self._members <= (1 - _missing_fraction(usual)) * usual
+
+    @property
     def weights(self) -> Model | None:
         """The kept model, if there is one."""
         kept = self._kept
@@ -178,7 +192,7 @@ class Keeper:
         self._members = members
         if is_corrected:
             self._usual_members = max(self._usual_members, members)
-        if members > (1 - _missing_fraction(self._usual_members)) * self._usual_members:
+        if not self.is_waiting:
             self._count_complete_round()
         elif self.may_keep:
             self._count_incomplete_round()
@@ -186,11 +200,21 @@ class Keeper:
     def _count_complete_round(self) -> None:
         self._missing_rounds = 0
         self._preferred_rounds = max(0, self._preferred_rounds - 1)
-        if self._kept is not None and not (self._kept.is_from_refit or self._preferred_rounds):
-            self._kept = None
+        if self._kept is None:
+            return
+        if not self.may_compare:
+            self._kept = None if self._is_spare else self._kept
+        elif self._preferred_rounds % CHECK_ROUNDS == 1 and self._is_far_behind(self._kept):
+            self._preferred_rounds = 0  # The data have changed since the comparison.
+
+    @property
+    def _is_spare(self) -> bool:
+        """True if a copy of the current model would be at least as good as the kept one."""
+        kept = self._kept
+        return kept is None or not (kept.is_from_refit or self._preferred_rounds)
 
     def _count_incomplete_round(self) -> None:
-        if not self._missing_rounds and self.weights is None:
+        if not self._missing_rounds and (self.weights is None or self._is_spare):
             self.keep(self._host.stash(self._shared_model()), is_from_refit=False)
         self._missing_rounds += 1
         waited = self._missing_rounds - GRACE_ROUNDS
@@ -220,8 +244,8 @@ class Keeper:
             state["census"] = [census.weights.tolist(), census.members, census.has_drift]
         kept = self._kept
         if kept is not None and (is_served or (self.is_small and self._usual_members)):
-            is_preferred = self._preferred_rounds > 0 or (is_served and self._usual_members > 0)
-            state["model"] = [kept.statistics, kept.steps, kept.is_from_refit, is_preferred]
+            rounds = self._preferred_rounds or int(is_served and self._usual_members > 0)
+            state["model"] = [kept.statistics, kept.steps, kept.is_from_refit, rounds]
             if not is_served:
                 tensors |= {f"{KEPT_KEY}.{name}": value for name, value in kept.weights.items()}
         return {KEPT_KEY: state}
@@ -237,7 +261,7 @@ class Keeper:
             self.census = Census(weights=weights, members=members, has_drift=has_drift)
         if "model" not in state:
             return
-        statistics, steps, is_from_refit, is_preferred = state["model"]
+        statistics, steps, is_from_refit, rounds = state["model"]
         sources = {
             name: file.source(own) if own in file.names else file.served(name)
             for name in self._model.shapes
@@ -249,4 +273,4 @@ class Keeper:
             steps=steps,
             is_from_refit=is_from_refit,
         )
-        self._preferred_rounds = RETURN_ROUNDS * is_preferred
+        self._preferred_rounds = max(RETURN_ROUNDS, rounds) if rounds else 0

@@ -2,10 +2,12 @@
 
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from hashlib import sha256
 
 from p2pnode.learning.host import Host
 from p2pnode.learning.refit.census import Census, Memory
+from p2pnode.learning.refit.comparison import Comparison, comparison_id
 from p2pnode.learning.refit.observing import RefitSource
 from p2pnode.learning.refit.refitter import (
     LAST_SAMPLES_MIN,
@@ -22,8 +24,22 @@ from p2pnode.learning.sparse.authors import Authors
 from p2pnode.learning.sparse.keeper import Keeper
 from p2pnode.learning.sparse.live_model import LiveModel
 from p2pnode.learning.sparse.vote import DriftVote
-from p2pnode.protocols.api.jobs import LayerSolved, LayerUsed, SolveLayer, UseLayer, Verdict
-from p2pnode.protocols.api.refit import ModelCut, RefitObstacle, RefitOutcome, RefitReport
+from p2pnode.protocols.api.jobs import (
+    LayerMeasured,
+    LayerSolved,
+    LayerUsed,
+    MeasureLayer,
+    SolveLayer,
+    UseLayer,
+    Verdict,
+)
+from p2pnode.protocols.api.refit import (
+    COMPARISON,
+    ModelCut,
+    RefitObstacle,
+    RefitOutcome,
+    RefitReport,
+)
 from p2pnode.protocols.encoding.streamed import StreamedModel, sources_of
 from p2pnode.protocols.encoding.tensors import Model
 
@@ -32,6 +48,7 @@ from p2pnode.protocols.encoding.tensors import Model
 SAMPLES_MIN = 1024
 SAMPLES_MAX = 4096
 OBSERVED_FRACTION = 1 / 3
+_FAILED = (RefitOutcome.LACKS_MEMBERS, RefitOutcome.LACKS_CLASSES)
 _WITHOUT_LAYER = (RefitOutcome.NO_GAIN, RefitOutcome.HARMS_CLASSES)
 
 
@@ -139,9 +156,21 @@ class SparseRefitter(Refitter):
                 self._serve(job, snapshot)
         elif job.outcome in _WITHOUT_LAYER and work is not None:
             self._keep(work.snapshot)
-        elif job.outcome is not None and (work is None or work.kept_records is not None):
+        elif job.outcome is RefitOutcome.LATEST_IS_BEST:
+            is_worse_here = job.is_checked and self._guard.kept is not None
+            self._keep(None if work is None or is_worse_here else work.snapshot, is_fitted=False)
+        elif self._has_lost(job.outcome, work):
             keeper.demote()
         return LayerUsed(is_refused=self._fitted is None, prefers_kept=keeper.preferred is not None)
+
+    def _has_lost(self, outcome: RefitOutcome | None, work: Work | None) -> bool:
+        """Return True if a result without a model shows that the kept one is no longer better."""
+        if outcome in (None, RefitOutcome.UNCOMPARED):
+            return False
+        is_compared_next = self._keeper.may_compare and not self._keeper.misses_members
+        if outcome in _FAILED and is_compared_next:
+            return False
+        return work is None or work.kept_records is not None
 
     def _serve(self, job: UseLayer, trained: Snapshot) -> None:
         if not (tensors := unpack_layer(job.layer, self._model.shapes)):
@@ -159,13 +188,13 @@ class SparseRefitter(Refitter):
             self._is_whole = job.layer.is_whole
             self._fitted_id = sha256(job.layer.values).digest()
 
-    def _keep(self, snapshot: Snapshot) -> None:
-        if not (self._keeper.may_keep and self._is_valid(snapshot)):
+    def _keep(self, snapshot: Snapshot | None, *, is_fitted: bool = True) -> None:
+        if snapshot is None or not (self._keeper.may_keep and self._is_valid(snapshot)):
             self._keeper.drop()
-        elif snapshot.version is None:
-            self._keeper.keep(snapshot.weights)
-        else:
-            self._keeper.keep(self._host.stash(snapshot.weights))
+            return
+        is_copy = snapshot.version is None
+        copy = snapshot.weights if is_copy else self._host.stash(snapshot.weights)
+        self._keeper.keep(copy, is_from_refit=is_fitted)
 
     def _is_far_worse(self, fitted: Model, trained: Model) -> bool:
         """A fitted model takes the place of the guard's, so it must also be about as good."""
@@ -182,6 +211,32 @@ class SparseRefitter(Refitter):
     def _source(self) -> RefitSource | None:
         return self._host.refit_source
 
+    def _measure(self, job: MeasureLayer) -> LayerMeasured:
+        if job.compares or job.layer.startswith(COMPARISON):
+            return self._compare(job)
+        result = super()._measure(job)
+        if result.sums or job.layer or not self._keeper.may_compare:
+            return result
+        return replace(self._compare(job), obstacle=result.obstacle)  # It can't lead a refit.
+
+    def _compare(self, job: MeasureLayer) -> LayerMeasured:
+        keeper = self._keeper
+        source = self._source
+        sends = job.sends and keeper.may_compare and self._find_obstacle().allows_comparison
+        work = self._hold(job, is_measured=sends)
+        if not sends or source is None or work is None or not self._is_valid(work.snapshot):
+            return LayerMeasured()
+        work.is_compared = True
+        kept = keeper.weights
+        own_id = comparison_id(kept, next(reversed(self._model.shapes)))
+        scores = None
+        if kept is not None and job.layer in (b"", own_id):
+            scores = self._scorer.score(work.snapshot.weights, kept)
+        sums = Comparison.of_member(
+            scores and scores[:2], samples=self._own_weight(source), is_waiting=keeper.is_waiting
+        )
+        return LayerMeasured(sums=sums.pack(), layer=own_id)
+
     def _find_obstacle(self) -> RefitObstacle:
         return self._find_known_obstacle()
 
@@ -196,10 +251,8 @@ class SparseRefitter(Refitter):
         return source.size or self._authors.samples or 1
 
     def _rival(self) -> Model | None:
-        """Only a task has validation samples, on which a model can get worse with all members."""
-        source = self._source
-        may_decline = source is not None and source.is_immediate and not self._authors.is_planned
-        return self._keeper.weights if may_decline or self._keeper.misses_members else None
+        keeper = self._keeper
+        return keeper.weights if keeper.may_compare or keeper.misses_members else None
 
     def _recall(self, work: Work) -> Memory:
         census = self._keeper.census
@@ -227,6 +280,9 @@ class SparseRefitter(Refitter):
         return Quorum(*self._authors.count_recent())
 
     def _solve(self, job: SolveLayer) -> LayerSolved:
+        if job.totals and self._work is not None and self._work.is_compared:
+            outcome = Comparison.unpack(job.totals).decide(self._find_quorum(job))
+            return LayerSolved(report=RefitReport(outcome))
         if job.totals:
             return super()._solve(job)
         if (kept := self._keeper.preferred) is None or not self._keeper.is_small:

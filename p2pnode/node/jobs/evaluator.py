@@ -15,10 +15,10 @@ from p2pnode.ipc.messages import EvaluateModel, Evaluation
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
 from p2pnode.node.jobs.plateau_watch import PlateauWatch
 from p2pnode.node.jobs.progress import TrainingProgress
-from p2pnode.node.plateau import PlateauDetector
 from p2pnode.node.scheduling import next_due_time
 from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.protocols.api.events import Event, ModelImproving
+from p2pnode.protocols.resting.plateau import PlateauDetector
 
 log = logging.getLogger(__name__)
 

@@ -102,7 +102,6 @@ class JobQueue:
         self.progress = TrainingProgress(ready, snapshot, run_id)
         self.checkpoints = CheckpointScheduler(config, trainer, checkpoint_writer, self.progress)
         self._runner = JobRunner(
-            config,
             trainer,
             ready,
             blobs=blobs,

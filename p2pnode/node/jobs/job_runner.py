@@ -10,7 +10,6 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
-from p2pnode.config.config import Config
 from p2pnode.errors import with_hints
 from p2pnode.ipc.disclosure import disclosed_round
 from p2pnode.ipc.errors import TrainerError, log_level_for
@@ -18,7 +17,6 @@ from p2pnode.ipc.messages import Ready
 from p2pnode.node.jobs.checkpoint_scheduler import CheckpointScheduler
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs, describe_failed_rounds
 from p2pnode.node.jobs.progress import FailureKind, TrainingProgress
-from p2pnode.node.jobs.round_length import RoundLength
 from p2pnode.node.scheduling import RETRY_S_MAX, RETRY_S_MIN
 from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.protocols.api.effects import (
@@ -66,7 +64,6 @@ class JobRunner:
 
     def __init__(
         self,
-        config: Config,
         trainer: TrainerClient,
         ready: Ready,
         *,
@@ -83,10 +80,10 @@ class JobRunner:
         self._progress = progress
         self._post_event = post_event
         self._batch_size = ready.batch_size
-        self._round_length = RoundLength()
-        # The choice of a round's length depends on the losses.
-        self._adapts_steps = not (config.local_steps or progress.is_private)
-        self._ledger_step_s = 0.0  # Duration of one step in the last `TakeSteps` job.
+        # As measured in the last job of each kind.
+        self._step_s = 0.0
+        self._publish_s = 0.0
+        self._merge_s = 0.0
         self._consecutive_divergences = 0
         self._is_dropping = False
         if ready.spent is not None:
@@ -104,10 +101,8 @@ class JobRunner:
     @property
     def expected_interrupt_s(self) -> float:
         """Expected seconds to finish one step, publish the model and merge."""
-        timing = self._round_length
-        step_s = max(timing.step_s, self._ledger_step_s)
-        publish_s = timing.publish_s or self._progress.model_size / DISK_BYTES_PER_S
-        return step_s + publish_s + timing.merge_s
+        publish_s = self._publish_s or self._progress.model_size / DISK_BYTES_PER_S
+        return self._step_s + publish_s + self._merge_s
 
     async def run(self, job: Job, *, back_off: BackOff) -> None:
         """Run `job` once.
@@ -145,19 +140,16 @@ class JobRunner:
     async def _train(self, job: TrainModel, back_off: BackOff) -> None:
         progress = self._progress
         started = time.monotonic()
-        steps = job.steps
-        if self._adapts_steps:
-            steps = self._round_length.choose(steps, model_size=progress.model_size)
-            steps = int(min(steps, job.steps_max))
-        result = await self._trainer.ask(TrainModel(steps, job.age))
-
+        result = await self._trainer.ask(job)
         learning_s = result.learning_s or result.seconds
-        publish_s = time.monotonic() - started - learning_s
+        result = replace(result, seconds=time.monotonic() - started, learning_s=learning_s)
+
+        publish_s = result.seconds - learning_s
         progress.spent_s["learning"] += learning_s
         progress.spent_s["exchanging"] += publish_s
-        self._round_length.record_training(
-            result.steps, learning_s=learning_s, publish_s=publish_s, loss=result.loss
-        )
+        if result.steps:
+            self._step_s = learning_s / result.steps
+            self._publish_s = publish_s
         self._blobs.own(result.digest, result.leaves)
         progress.metrics.record_data(result)
         diverged = await self._handle_divergence(result, back_off)
@@ -188,12 +180,11 @@ class JobRunner:
         progress = self._progress
         started = time.monotonic()
         result = await self._trainer.ask(job)
-        duration_s = time.monotonic() - started
-        progress.spent_s["exchanging"] += duration_s
-        self._round_length.record_merge(duration_s=duration_s, loss=result.loss)
+        self._merge_s = time.monotonic() - started
+        progress.spent_s["exchanging"] += self._merge_s
         progress.record_merged(result)
         self._blobs.own(result.digest, result.leaves)
-        self._post_event(result)
+        self._post_event(replace(result, seconds=self._merge_s))
 
     async def _train_locally(self, job: TakeSteps) -> None:
         progress = self._progress
@@ -203,7 +194,7 @@ class JobRunner:
         duration_s = time.monotonic() - started
         # The last updates have entries without steps.
         steps_taken = max(0, self._ledger_jobs.steps - steps_before) or job.count
-        self._ledger_step_s = duration_s / max(1, steps_taken)
+        self._step_s = duration_s / max(1, steps_taken)
         progress.spent_s["learning"] += duration_s
         self._count_steps(steps_taken)
 

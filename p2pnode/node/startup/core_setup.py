@@ -98,6 +98,8 @@ def plan_learning(
     values = {spec.name: getattr(config, spec.name) for spec in fields(config)}
     values |= {
         "local_steps": config.local_steps or LOCAL_STEPS,
+        # The choice of a round's length depends on the losses.
+        "adapts_steps": not (config.local_steps or ready.is_private),
         "code": ready.code,
         "is_loop": config.task == CUSTOM_LOOP,
     }

@@ -3,11 +3,11 @@
 from dataclasses import replace
 from functools import partial
 
-from p2pnode.node.jobs.bursts import BurstSchedule, Reading
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import StepsTaken, TakeSteps
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.settings import LedgerSettings
+from p2pnode.protocols.resting.bursts import BurstSchedule, Reading
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.rounds.planned.status import ProgressStatus
 from p2pnode.protocols.wire.limits import LAPTOP

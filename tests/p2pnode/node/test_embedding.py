@@ -36,7 +36,7 @@ from p2pnode import (
 from p2pnode.config.config import PRESETS
 from p2pnode.monitoring.client import ask_async
 from p2pnode.node.first_model import UNTRAINED
-from p2pnode.node.plateau import PLATEAU_STEPS_MIN
+from p2pnode.protocols.resting.plateau import PLATEAU_STEPS_MIN
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.status.node import TrainerState
 from p2pnode.storage.history import NEWEST

@@ -11,7 +11,7 @@ import pytest
 
 from p2pnode.config.learning import CYCLE_S
 from p2pnode.monitoring.client import ask
-from p2pnode.node.plateau import PLATEAU_STEPS_MIN
+from p2pnode.protocols.resting.plateau import PLATEAU_STEPS_MIN
 from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
 from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import wait_for

@@ -7,9 +7,8 @@ import pytest
 
 from p2pnode import Node
 from p2pnode.errors import ErrorCode
-from p2pnode.node import plateau
-from p2pnode.node.jobs import plateau_watch
 from p2pnode.protocols.api.events import Activity
+from p2pnode.protocols.resting import daemon, plateau
 from p2pnode.status.node import TrainerState
 from tests.support.errors import raises
 from tests.support.nodes_with_ledger import make as make
@@ -32,8 +31,8 @@ def are_resting(*nodes: Node) -> bool:
 async def test_daemons_train_and_rest_together(
     make: Callable[..., Node], mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(plateau_watch, "PATIENCE_STEPS_MIN", 200)
-    monkeypatch.setattr(plateau_watch, "PATIENCE_GRADIENTS_MIN", 200)
+    monkeypatch.setattr(daemon, "PATIENCE_STEPS_MIN", 200)
+    monkeypatch.setattr(daemon, "PATIENCE_GRADIENTS_MIN", 200)
     monkeypatch.setattr(plateau, "IMPROVEMENT_MIN", 10)  # This loss falls for minutes.
     ann, bob = (
         make(name, mode=mode, on_plateau="auto", shard_index=index)

@@ -15,47 +15,18 @@ import p2pnode.node.jobs.job_queue as job_queue
 from p2pnode.config.config import Config
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import TrainerSettings
-from p2pnode.node.jobs import job_runner
 from p2pnode.node.jobs.job_queue import JobQueue
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
-from p2pnode.node.jobs.round_length import EXCHANGE_SHARE_MAX, LARGE_BYTES, RoundLength
 from p2pnode.node.scheduling import checkpoint_interval_s
-from p2pnode.protocols.api.effects import Merge, MergeInput, TakeSteps, TrainModel
+from p2pnode.protocols.api.effects import TakeSteps, TrainModel
 from p2pnode.protocols.api.events import Event
-from p2pnode.protocols.api.jobs import ModelTrained, Request, StepsTaken
-from p2pnode.protocols.gossip.settings import GossipSettings
+from p2pnode.protocols.api.jobs import Request, StepsTaken
+from p2pnode.protocols.gossip.round_length import LARGE_BYTES
 from p2pnode.protocols.wire.identity import PeerId, log_id
-from p2pnode.protocols.wire.merkle import Digest
 from tests.support.random_trainer import RandomModelTrainer
 from tests.support.waiting import COME_S
 
 LOG = log_id(PeerId(bytes(32)), 0)
-# as measured with 25 million parameters on two busy cores
-STEP_S = 0.8
-HANDING_S = 2.0
-MERGE_S = 4.0
-
-
-class LargeModelTrainer(RandomModelTrainer):
-    """Simulates the timing of a large model's training process on a virtual clock."""
-
-    def __init__(self, directory: Path) -> None:
-        super().__init__(TrainerSettings("digits"), directory, 8)
-        self._size = LARGE_BYTES  # the reported size; it holds less
-        self.now = 0.0
-        self.rounds = list[int]()
-
-    async def ask(self, request: Request[Any]) -> Any:
-        if isinstance(request, TrainModel):
-            steps = request.steps
-            self.rounds.append(steps)
-            self.now += steps * STEP_S + HANDING_S
-            return ModelTrained(
-                Digest(b"own"), LARGE_BYTES, steps, 1.0, seconds=1.0, learning_s=steps * STEP_S
-            )
-        if isinstance(request, Merge):
-            self.now += MERGE_S
-        return await super().ask(request)
 
 
 async def queue_of(
@@ -171,46 +142,6 @@ async def test_stop_waits_for_slow_step_in_ledger_mode(
 
 
 @pytest.mark.realtime
-async def test_large_model_gets_long_rounds_from_second_round(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    trainer = LargeModelTrainer(tmp_path)
-    monkeypatch.setattr(job_runner, "time", SimpleNamespace(monotonic=lambda: trainer.now))
-    jobs, events = await queue_of(trainer, tmp_path)
-    running = asyncio.create_task(jobs.run())
-    for job in (
-        TrainModel(2, 0),
-        TrainModel(2, 0),
-        Merge(1.0, (MergeInput(Digest(b"other"), 1.0),)),
-        TrainModel(2, 0),
-    ):
-        jobs.put(job)
-        await events.get()
-    running.cancel()
-    beside = HANDING_S + MERGE_S
-    first, *later = trainer.rounds
-    assert first == GossipSettings().local_steps, (
-        "short rounds cost little while the model is young"
-    )
-    assert [
-        beside / (beside + steps * STEP_S) <= EXCHANGE_SHARE_MAX + 0.005 for steps in later
-    ] == [True, True], "apart from rounding to whole steps"
-
-
-@pytest.mark.parametrize(("loss_after_merges", "steps"), [(0.49, 80), (0.6, 20)])
-def test_small_model_gets_long_rounds_only_while_merges_are_harmless(
-    loss_after_merges: float, steps: int
-) -> None:
-    length = RoundLength()
-    length.record_training(20, learning_s=0.02, publish_s=0.002, loss=2.3)
-    for _ in range(10):
-        length.record_training(20, learning_s=0.02, publish_s=0.002, loss=0.5)
-        length.record_merge(duration_s=0.008, loss=loss_after_merges)
-    assert length.choose(20, model_size=10_000) == steps
-    length.record_merge(duration_s=0.008, loss=0.7)
-    assert length.choose(20, model_size=10_000) == 20, "one merge that does is enough"
-
-
 @pytest.mark.parametrize(("limits", "hourly"), [("laptop", 0.4e9), ("edge", 0.2e9)])
 def test_checkpoint_interval_limits_disk_wear_and_loss(limits: str, hourly: float) -> None:
     config = Config(limits=limits)

@@ -5,7 +5,7 @@ burst. But if a burst ends near the loss at which it began, or at which the last
 first rests, so that a converged model costs little CPU time. News ends a rest at once: a clearly
 higher test loss, or a much fuller buffer.
 
-A satisfied node still trains during the bursts of its peers; see `protocols.waking`. Those rounds
+A satisfied node still trains during the bursts of its peers; see `waking`. Those rounds
 train on its own samples too, so they lengthen its rest as its own would.
 
 New samples change a test loss by chance, and one member's burst wakes all. So the more members a
@@ -15,8 +15,8 @@ swarm has, the larger a change must be. A fleet then has about as many false ala
 import math
 from dataclasses import dataclass
 
-from p2pnode.node.plateau import PLATEAU_STEPS_MIN, PlateauDetector
-from p2pnode.protocols.waking import GAP_S_MAX
+from p2pnode.protocols.resting.plateau import PLATEAU_STEPS_MIN, PlateauDetector
+from p2pnode.protocols.resting.waking import GAP_S_MAX
 
 REST_FACTOR = 20  # With the evaluations, a converged node stays below a tenth of a core.
 FAR_WORSE_FACTOR = 2  # Training with peers may raise the loss by less than that.

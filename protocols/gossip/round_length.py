@@ -13,7 +13,7 @@ from p2pnode.protocols.gossip.settings import GossipSettings
 LARGE_BYTES = 8 << 20  # Exchanging a model of this size takes seconds.
 EXCHANGE_SHARE_MAX = 0.1  # Fraction of a round for publishing and merging.
 MERGE_TO_PUBLISH_RATIO = 2  # Assumed until a merge has been timed.
-FACTOR_MAX = 4.0  # Largest multiple of the steps that the core requests.
+FACTOR_MAX = 4.0  # Largest multiple of the steps that the mode requests.
 FACTOR_GROWTH = 1.5  # Per harmless merge.
 # A merge is harmless if it raises the local loss by at most this fraction of the highest loss so
 # far. A value of 0.01 cost 0.4 points of accuracy.
@@ -42,8 +42,7 @@ class RoundLength:
         min_steps = requested
         factor = self._small_model_factor
         if model_size >= LARGE_BYTES:
-            # The core requests short rounds early in training. They only pay off if an exchange
-            # is cheap.
+            # The short rounds of a young model only pay off if an exchange is cheap.
             min_steps = max(requested, GossipSettings().local_steps)
             factor = FACTOR_MAX
         if not self.step_s:

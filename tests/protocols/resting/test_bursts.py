@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnode.node.jobs.bursts import BurstSchedule, Reading
+from p2pnode.protocols.resting.bursts import BurstSchedule, Reading
 
 STEPS_PER_S = 100
 SAMPLES = 400

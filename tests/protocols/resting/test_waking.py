@@ -6,7 +6,7 @@ from typing import Any, cast
 import pytest
 
 from p2pnode.protocols.api.events import Pause, PauseReason
-from p2pnode.protocols.waking import ROUNDS_PER_UPDATE, SERVED_ROUNDS_MIN, WakeRule
+from p2pnode.protocols.resting.waking import ROUNDS_PER_UPDATE, SERVED_ROUNDS_MIN, WakeRule
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.core import identity
 

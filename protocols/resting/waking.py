@@ -8,8 +8,8 @@ A peer may never be satisfied, or may lie. So a member serves each peer for a li
 rounds. It then ignores that peer until those rounds make up at most 8% of the time since they
 began.
 
-This module is the same for all modes. `p2pnode.node.jobs.bursts` decides whether a member is
-satisfied, and a progress record tells the others.
+This module is the same for all modes. `bursts` decides whether a member is satisfied, and a
+progress record tells the others.
 """
 
 from dataclasses import dataclass

@@ -6,9 +6,9 @@ which the model is far worse justify that. It then has one burst, and rests agai
 
 from collections.abc import Callable
 
-from p2pnode.node.jobs.bursts import Reading
-from p2pnode.node.plateau import PLATEAU_STEPS_MIN
 from p2pnode.protocols.core.status import CoreStatus
+from p2pnode.protocols.resting.bursts import Reading
+from p2pnode.protocols.resting.plateau import PLATEAU_STEPS_MIN
 from p2pnode.protocols.rounds.planned.status import ProgressStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 
