@@ -139,6 +139,7 @@ class ErrorCode(StrEnum):
     INVALID_SAMPLE = "invalid-sample"  # The subject is the argument that is invalid.
     CANNOT_SPLIT_DATA = "cannot-split-data"  # Too few samples, owners or classes for the nodes.
     INVALID_TABLE = "invalid-table"  # The subject is the file, the column or the class.
+    AMBIGUOUS_TABLE = "ambiguous-table"  # The subject is the option that decides.
     DIFFERENT_UNITS = "different-units"  # The subject is the column.
     INVALID_DESCRIPTION = "invalid-description"  # Of a model's inputs, from a peer or a file.
     PRIVACY_UNSUPPORTED = "privacy-unsupported"  # DP-SGD can't take or count these steps.

@@ -7,11 +7,17 @@ from typing import Annotated
 import typer
 
 from p2pnode.cli.options import AsJson
+from p2pnode.cli.recipes.recipe_options import DateOrder, Decimal, Sheet
 from p2pnode.cli.render import Screen
 from p2pnode.recipes.prediction import TablePredictions, predict_table
 
-# Peers name the classes, and a spreadsheet would run such a name as a formula.
-FORMULA = re.compile(r"(?!-?[0-9.]*$)[=+@-].")
+# A spreadsheet may split a line at a semicolon or a tab, whatever the quotes. It runs a part that
+# begins with = or @, and one that begins with a sign and has a call, a reference or an operator.
+FORMULA = re.compile(
+    r"""(?:^|(?<=[;\t\r\n]))(?=[ "]*(?![+-][0-9.,]+e[+-]?[0-9]+$)"""
+    r"(?:[=@].|[+-].*(?:[(|!]|[\w\"]\s*[-+*/^&=<>]\s*\S)))",
+    re.IGNORECASE | re.DOTALL,
+)
 
 
 def predict(
@@ -19,7 +25,7 @@ def predict(
         Path, typer.Argument(metavar="DIR", help="The directory that `train` wrote.")
     ],
     file: Annotated[
-        str, typer.Argument(metavar="FILE", help="A CSV or Parquet file, or - for stdin.")
+        str, typer.Argument(metavar="FILE", help="A CSV, Parquet or .xlsx file, or - for stdin.")
     ],
     local: Annotated[
         bool,
@@ -28,6 +34,9 @@ def predict(
             help="Use your own version of the model, or the one that all members share.",
         ),
     ] = True,
+    decimal: Decimal = None,
+    date_order: DateOrder = None,
+    sheet: Sheet = None,
     as_json: AsJson = False,
 ) -> None:
     """Make predictions with a model from `train`.
@@ -36,7 +45,14 @@ def predict(
     with the predictions.
     """
     path = Path("/dev/stdin" if file == "-" else file)
-    result = predict_table(directory.expanduser(), path, shared=not local)
+    result = predict_table(
+        directory.expanduser(),
+        path,
+        shared=not local,
+        decimal=decimal,
+        date_order=date_order,
+        sheet=sheet,
+    )
     screen = Screen(as_json)
     for notice in result.notices:
         screen.message(f"warning: {notice}")
@@ -57,15 +73,18 @@ def predict(
 
 
 def _to_csv(result: TablePredictions) -> str:
-    added = {f"predicted {result.label}": list(map(_format_cell, result.predictions))}
+    cells = [f"{each:.7g}" if isinstance(each, float) else each for each in result.predictions]
+    added = {f"predicted {result.label}": cells}
     for index, name in enumerate(result.classes):
         added[f"probability {name}"] = [f"{row[index]:.4f}" for row in result.probabilities]
-    text: str = result.cells.assign(**added).to_csv(index=False, lineterminator="\n")
+    frame = result.cells.assign(**added)
+    for column, values in frame.items():
+        is_suspect = values.str.contains("[=@+-]") & ~values.str.fullmatch("-[0-9.]+")
+        frame.loc[is_suspect, column] = values[is_suspect].map(_as_text)
+    text: str = frame.rename(columns=_as_text).to_csv(index=False, lineterminator="\n")
     return text.removesuffix("\n")
 
 
-def _format_cell(prediction: str | float) -> str:
-    """Return a value as text that a spreadsheet won't run."""
-    if isinstance(prediction, float):
-        return f"{prediction:.7g}"
-    return f"'{prediction}" if FORMULA.match(prediction) else prediction
+def _as_text(cell: str) -> str:
+    """Return a cell that a spreadsheet won't run. Peers name the classes."""
+    return FORMULA.sub("'", cell)

@@ -4,6 +4,9 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Annotated
+
+import typer
 
 from p2pnode.cli.argv import read_invitations
 from p2pnode.config.config import CUSTOM_LOOP, LOOP_MODE, unused_setting
@@ -13,6 +16,22 @@ from p2pnode.config.swarm_mode import AUTO
 from p2pnode.errors import ConfigError, ErrorCode
 
 NODE_DIRECTORY = "node"  # Within --out.
+
+Decimal = Annotated[
+    str | None,
+    typer.Option(metavar="point|comma", help="Your file's decimal mark, if it is ambiguous."),
+]
+DateOrder = Annotated[
+    str | None,
+    typer.Option(
+        metavar="ORDER",
+        help="day-first, month-first or year-first, if your file's dates are ambiguous.",
+    ),
+]
+Sheet = Annotated[
+    str | None,
+    typer.Option(metavar="TITLE", help="The workbook's sheet, if several have the columns."),
+]
 
 
 def read_invitation(argument: str) -> str | None:

@@ -10,6 +10,9 @@ from p2pnode.cli.node_options import Sets, setting_option
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.recipes.recipe_options import (
     NODE_DIRECTORY,
+    DateOrder,
+    Decimal,
+    Sheet,
     naming_out_flag,
     node_config,
     read_invitation,
@@ -20,6 +23,7 @@ from p2pnode.cli.render import Screen
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.packages import check_packages
+from p2pnode.recipes.notation import Notation
 
 
 def train(
@@ -53,6 +57,9 @@ def train(
             help="Accept a column whose scale differs from the creator's. Repeatable.",
         ),
     ] = None,
+    decimal: Decimal = None,
+    date_order: DateOrder = None,
+    sheet: Sheet = None,
     members: Annotated[
         int | None,
         typer.Option(
@@ -78,11 +85,12 @@ def train(
 ) -> None:
     """Train on a table with others, keeping your data local.
 
-    DATA is a CSV or Parquet file. The first member gets a command to send to the others. All
+    DATA is a CSV, Parquet or .xlsx file. The first member gets a command to send to the others. All
     members get the same shared model, and each then blends it with its own models. Running the
     command again resumes an interrupted run, or starts a new run after a finished run.
     """
     invitation = read_invitation(source)
+    notation = Notation.of(decimal=decimal, date_order=date_order)
     path = _find_data(source, data, is_invited=invitation is not None)
     out = (out or Path(f"{path.stem}-model")).expanduser()
     choices: dict[str, Any] = {
@@ -118,7 +126,7 @@ def train(
         if not os.path.exists(path) or path.is_dir():
             raise ConfigError(
                 f"cannot find a file at {path}",
-                "name a CSV or Parquet file",
+                "name a CSV, Parquet or .xlsx file",
                 code=ErrorCode.UNREADABLE_FILE,
                 subject=str(path),
             )
@@ -139,7 +147,9 @@ def train(
             evaluates_only=evaluate_only,
             seed=seed,
         )
-        reader = TableReader(**choices, accept_units=accept_units or ())
+        reader = TableReader(
+            **choices, accept_units=accept_units or (), notation=notation, sheet=sheet
+        )
         run_stages(reader, options, Screen(as_json))
 
 

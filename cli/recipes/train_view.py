@@ -7,8 +7,8 @@ from pathlib import Path
 from p2pnode.cli.render import UNKNOWN, plain
 from p2pnode.notices import printable
 from p2pnode.recipes.comparison import Comparison, ComparisonVerdict
-from p2pnode.recipes.files import quote_all
 from p2pnode.recipes.result import EvaluationRow
+from p2pnode.recipes.table import quote_all
 
 METRICS = ("accuracy", "f1", "auc", "rmse", "mae", "loss")
 

@@ -124,7 +124,7 @@ def agree(
     data = read(statistics.metadata)
     trainers = statistics.metadata.get(TRAINERS_KEY)
     description = TableDescription.parse(statistics.metadata.get(DESCRIPTION_KEY))
-    for notice in data.check(description):
+    for notice in data.check(description, statistics.totals):
         notify(printable(notice))
     return AgreedSetup(
         data=data,

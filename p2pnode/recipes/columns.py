@@ -3,14 +3,16 @@
 import math
 import reprlib
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.recipes.files import NUMBER_MAX, DateOrder, Floats, Table
+from p2pnode.recipes.readings import Floats
+from p2pnode.recipes.spellings import index_of
+from p2pnode.recipes.table import NUMBER_MAX, Table
 
 # With these limits, the statistics of all numeric columns and classes fit one record of statistics.
 COLUMNS_MAX = 500
@@ -62,14 +64,14 @@ class NumericColumn:
         mean: The mean, in the column's units.
         deviation: The standard deviation, in the column's units.
         flags_missing: Whether a second input tells the model that the value is missing.
-        dates: Set for dates, whose unit is days since 1970. They add an input for each cycle.
+        dates: True for dates, whose unit is days since 1970. They add an input for each cycle.
     """
 
     name: str
     mean: float
     deviation: float
     flags_missing: bool = False
-    dates: DateOrder | None = None
+    dates: bool = False
 
     @property
     def scale(self) -> float:
@@ -88,16 +90,10 @@ class NumericColumn:
     def deviations_max(self) -> float:
         return DATE_DEVIATIONS_MAX if self.dates else DEVIATIONS_MAX
 
-    def localized(self, table: Table) -> NumericColumn:
-        """Return this column with the order of day and month that `table` proves, if any."""
-        orders = table.date_orders(self.name) if self.dates else []
-        return replace(self, dates=orders[0]) if len(orders) == 1 else self
-
     def read(self, table: Table) -> Floats:
         """Return the values, with NaN for missing and unusable cells. Raises ConfigError."""
-        order = self.localized(table).dates
         name = self.name
-        values = table.days(name, order) if order else table.numbers(name, allows_text=True)
+        values = table.days(name) if self.dates else table.numbers(name, allows_text=True)
         if np.isnan(values).all():
             is_unusable, expected = self._find_unusable(table, values)
             if is_unusable.sum() > UNUSABLE_CELLS_MAX:
@@ -124,16 +120,12 @@ class NumericColumn:
         if is_unusable.any():
             problem = table.describe_cells(self.name, is_unusable, expected)
             notices.append(f"{problem}, which is treated as missing")
-        if self.dates and len(table.date_orders(self.name)) > 1:
-            notices.append(
-                f"{table.name}: the dates in column {self.name!r} are read with the {self.dates}; "
-                "if that is wrong, write them as YYYY-MM-DD"
-            )
         return notices if self.dates else notices + self._describe_unusual(table, values)
 
     def _find_unusable(self, table: Table, values: Floats) -> tuple[NDArray[np.bool_], str]:
         if self.dates:
-            return np.isnan(values) & (table.text(self.name) != "").to_numpy(bool), "a date"
+            is_present = (table.text(self.name) != "").to_numpy(bool)
+            return np.isnan(values) & is_present, "a date such as 2025-05-31"
         return table.non_numbers(self.name), "a number"
 
     def _describe_unusual(self, table: Table, values: Floats) -> list[str]:
@@ -187,16 +179,26 @@ class NumericColumn:
             "mean": self.mean,
             "deviation": self.deviation,
             "flags_missing": self.flags_missing,
-            "dates": self.dates.value if self.dates else None,
+            "dates": self.dates,
         }
 
 
 @dataclass(frozen=True, slots=True)
 class CategoricalColumn:
-    """A column whose input is the category's number from 1, or 0 if it is missing or unknown."""
+    """A column whose input is the category's number from 1, or 0 if it is missing or unknown.
+
+    Attributes:
+        merges_groups: True for a stored model that was trained with "10,000" as the category 10.
+    """
 
     name: str
     categories: tuple[str, ...]
+    merges_groups: bool = False
+
+    def indexes(self, table: Table) -> NDArray[np.int64]:
+        """Return each row's index in `categories`, or -1."""
+        values = table.categories(self.name)
+        return index_of(values, self.categories, merges_groups=self.merges_groups)
 
     @property
     def width(self) -> int:
@@ -204,13 +206,12 @@ class CategoricalColumn:
 
     def encode(self, table: Table) -> NDArray[np.float32]:
         """Return the model's inputs, of shape (rows, width)."""
-        indexes = index_of(table.categories(self.name), self.categories)
-        return (1 + indexes[:, None]).astype(np.float32)
+        return (1 + self.indexes(table)[:, None]).astype(np.float32)
 
     def notices(self, table: Table) -> list[str]:
         """Return warnings about unknown categories."""
         values = table.categories(self.name)
-        unknown = np.flatnonzero((index_of(values, self.categories) < 0) & (values != ""))
+        unknown = np.flatnonzero((self.indexes(table) < 0) & (values != ""))
         if not len(unknown):
             return []
         first = int(unknown[0])
@@ -222,16 +223,14 @@ class CategoricalColumn:
 
     def to_json(self) -> dict[str, Any]:
         """Return the value from which `parse_column` restores this column."""
-        return {"name": self.name, "categories": list(self.categories)}
+        return {
+            "name": self.name,
+            "categories": list(self.categories),
+            "merges_groups": self.merges_groups,
+        }
 
 
 Column = NumericColumn | CategoricalColumn
-
-
-def index_of(values: NDArray[np.object_], names: Sequence[str]) -> NDArray[np.int64]:
-    """Return each value's index in `names`, or -1. Case is ignored."""
-    indexes = {name.lower(): index for index, name in enumerate(names)}
-    return np.array([indexes.get(value.lower(), -1) for value in values], dtype=np.int64)
 
 
 def is_name(text: object) -> bool:
@@ -250,20 +249,20 @@ def parse_names(names: Sequence[object], what: str, limit: int) -> tuple[str, ..
     return tuple(map(str, names))
 
 
-def parse_column(value: object) -> Column:
+def parse_column(value: Any, *, categories_max: int = CATEGORIES_MAX) -> Column:
     """Validate the result of a peer's `to_json`. Raises ConfigError."""
     match value:
         case {"name": str(name), "categories": [*categories]} if is_name(name):
-            return CategoricalColumn(name, parse_names(categories, "categories", CATEGORIES_MAX))
+            names = parse_names(categories, "categories", categories_max)
+            return CategoricalColumn(name, names, bool(value.get("merges_groups", True)))
         case {
             "name": str(name),
             "mean": int() | float() as mean,
             "deviation": int() | float() as deviation,
             "flags_missing": bool(flags_missing),
-            "dates": None | DateOrder.MONTH_FIRST | DateOrder.DAY_FIRST as dates,
+            "dates": None | bool() | "month first" | "day first" as dates,
         } if is_name(name) and abs(mean) <= NUMBER_MAX and 0 <= deviation <= NUMBER_MAX:
-            order = DateOrder(dates) if dates else None
-            return NumericColumn(name, float(mean), float(deviation), flags_missing, order)
+            return NumericColumn(name, float(mean), float(deviation), flags_missing, bool(dates))
     raise invalid_description("a column is malformed")
 
 
@@ -278,10 +277,7 @@ def parse_columns(values: Sequence[object], label: Column) -> tuple[Column, ...]
 
 def parse_label(value: object) -> Column:
     """Validate a peer's label, whose categories are the classes. Raises ConfigError."""
-    match value:
-        case {"name": str(name), "categories": [*classes]} if is_name(name):
-            return CategoricalColumn(name, parse_names(classes, "classes", CLASSES_MAX))
-    return parse_column(value)
+    return parse_column(value, categories_max=CLASSES_MAX)
 
 
 def invalid_description(reason: str) -> ConfigError:

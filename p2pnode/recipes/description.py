@@ -1,7 +1,7 @@
 """The description of a table's inputs and model, on which all members agree."""
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from itertools import accumulate
 from typing import Any, Self
@@ -19,10 +19,11 @@ from p2pnode.recipes.columns import (
     parse_columns,
     parse_label,
 )
-from p2pnode.recipes.files import Table, quote_all
 from p2pnode.recipes.network import LinearModel, ParameterGroup, TableModel
+from p2pnode.recipes.notation import DateOrder, Notation
 from p2pnode.recipes.onnx_export import export_table_model
 from p2pnode.recipes.rivals import Boosting, Linear
+from p2pnode.recipes.table import Table, quote_all
 
 ALL_CATEGORIES_MAX = 4096  # With this, a peer's description can't ask for much over 1 M weights.
 ROWS_MAX = 1 << 40
@@ -49,19 +50,23 @@ class TableDescription:
         label: The column to predict. For classification, its categories are the classes.
         columns: The input columns, in the order of the model's inputs.
         rows: The expected number of training rows in the swarm when the description was fixed.
+        notation: That of this member's training data. It is not shared.
     """
 
     label: Column
     columns: tuple[Column, ...]
     rows: int
+    notation: Notation = field(default_factory=Notation)
 
     @classmethod
-    def parse(cls, value: object) -> TableDescription:
+    def parse(cls, value: Any) -> TableDescription:
         """Validate the result of a peer's `to_json`. Raises ConfigError."""
         match value:
             case {"label": written, "columns": [*columns], "rows": int(rows)}:
                 label = parse_label(written)
-                description = cls(label, parse_columns(columns, label), rows)
+                description = cls(
+                    label, parse_columns(columns, label), rows, _parse_notation(value)
+                )
             case _:
                 raise invalid_description("expected a label, columns and the number of rows")
         if not 0 < rows <= ROWS_MAX:
@@ -83,6 +88,7 @@ class TableDescription:
             "label": self.label.to_json(),
             "columns": [column.to_json() for column in self.columns],
             "rows": self.rows,
+            "notation": self.notation.to_json(),
         }
 
     @property
@@ -160,6 +166,19 @@ class TableDescription:
                 ]
             lines.append(f"| {' | '.join(map(escape_markdown, cells))} |")
         return "\n".join(lines)
+
+
+def _parse_notation(description: dict[str, Any]) -> Notation:
+    match description.get("notation"):
+        case {
+            "decimal": None | str() as mark,
+            "date_order": None | str() as order,
+            "delimiter": str(delimiter),
+        }:
+            return Notation.of(decimal=mark, date_order=order, delimiter=delimiter)
+    # Earlier models state an order for each column, which is "month first" if it was unknown.
+    is_day_first = any(each.get("dates") == "day first" for each in description["columns"])
+    return Notation(dates=DateOrder.DAY_FIRST if is_day_first else None)
 
 
 def escape_markdown(text: str) -> str:

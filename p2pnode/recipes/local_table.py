@@ -3,7 +3,8 @@
 A member publishes these statistics over its rows, each only if it covers `COUNT_MIN` rows:
 
 - "sums COLUMN": the count, the sum and the sum of squares of a numeric column's values;
-- "count COLUMN = VALUE": the number of rows with a category or class.
+- "count COLUMN = VALUE": the number of rows with a category or class;
+- "codes COLUMN": the number of rows, if two of those categories are spellings of one number.
 
 Fewer rows than that must not follow from the sums either, such as the only 1 in a column of zeros.
 They are counted as if they had the column's most frequent value.
@@ -11,7 +12,7 @@ They are counted as if they had the column's most frequent value.
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -30,21 +31,24 @@ from p2pnode.recipes.columns import (
     Column,
     NumericColumn,
     describe_doubts,
-    index_of,
     is_name,
 )
 from p2pnode.recipes.description import ALL_CATEGORIES_MAX, ROWS_MAX, TableDescription
 from p2pnode.recipes.examples import Examples
-from p2pnode.recipes.files import NUMBER_MAX, DateOrder, Table, invalid_table, quote_all, read_table
+from p2pnode.recipes.files import read_table
 from p2pnode.recipes.holdout import VALIDATION_FRACTION, hash_ranks
+from p2pnode.recipes.notation import Notation
 from p2pnode.recipes.schema import (
     TableSchema,
     common_values,
     is_identifier_name,
     is_numeric,
-    merge_spellings,
     reason_to_leave_out,
 )
+from p2pnode.recipes.sheets import invalid_table
+from p2pnode.recipes.spellings import are_codes, index_of, meaning, merge_spellings
+from p2pnode.recipes.table import NUMBER_MAX, Table, quote_all
+from p2pnode.recipes.total_rows import find_total_rows, is_named_total
 
 TASKS = ("classification", "regression")
 ROWS_MIN = 10
@@ -52,12 +56,13 @@ INTEGER_CLASSES_MAX = 10  # A label with more distinct integers is a quantity.
 RARE_SHARE_MAX = 0.5  # With more rows in rare classes, the label is probably wrong.
 RECORD_BYTES_MAX = 90_000  # A record of statistics holds 96 KB.
 CELL_NOTICES_MAX = 3
+UNSHARED_CATEGORIES_MAX = 5  # With more, each site probably has its own.
 ENTRY_BYTES = 40  # At most this much is added to a name in a record.
 
 
 @dataclass(frozen=True)
 class TableReader:
-    """Reads CSV and Parquet files. All attributes but `accept_units` are the creator's choices.
+    """Reads a member's file. The first four attributes are the creator's choices.
 
     Attributes:
         label: The column to predict.
@@ -65,6 +70,8 @@ class TableReader:
         ignore: Columns to leave out.
         categorical: Columns to use as categories, even if they hold numbers or look like text.
         accept_units: Columns whose values may differ widely from those of the other members.
+        notation: What the member has stated about its file.
+        sheet: The title of a workbook's sheet.
     """
 
     label: str | None = None
@@ -72,6 +79,8 @@ class TableReader:
     ignore: Sequence[str] = ()
     categorical: Sequence[str] = ()
     accept_units: Sequence[str] = ()
+    notation: Notation = field(default_factory=Notation)
+    sheet: str | None = None
 
     def read(self, path: Path, schema: Mapping[str, Any] | None, *, seed: int = 0) -> LocalTable:
         """Read a member's table.
@@ -85,13 +94,15 @@ class TableReader:
             ConfigError: The file is malformed or doesn't fit `schema`, or `schema` is invalid.
         """
         given = None if schema is None else TableSchema.parse(schema)
-        table = read_table(path)
+        names = [self.label] if self.label else []
+        if given is not None:
+            names = [column.name for column in (given.label, *given.columns)]
+        table = replace(read_table(path, names, sheet=self.sheet), given=self.notation)
         notices = list(table.notices)
         if given is None:
             label = self._find_label(table)
         else:
             label = given.label.name
-            names = [label, *(column.name for column in given.columns)]
             table.require(
                 names,
                 "name your columns as the swarm's creator did, or add an empty column if you have "
@@ -101,6 +112,7 @@ class TableReader:
             if unused := [column for column in table.columns if column not in used]:
                 notices.append(f"left out {quote_all(unused)}: the swarm has no such column")
         table.require(list(self.accept_units), "correct --accept-units")
+        table = _without_totals(table, label, notices)
         is_regression = (
             isinstance(given.label, NumericColumn) if given else self._is_regression(table, label)
         )
@@ -148,8 +160,9 @@ class TableReader:
             return self.task == "regression"
         if not is_numeric(table, label):
             return False
-        distinct = set(table.categories(label)) - {""}
-        return len(distinct) > INTEGER_CLASSES_MAX or any("." in value for value in distinct)
+        values = table.numbers(label, allows_text=True)
+        distinct = np.unique(values[~np.isnan(values)])
+        return len(distinct) > INTEGER_CLASSES_MAX or bool((distinct % 1).any())
 
     def _choose_columns(self, table: Table, label: str, notices: list[str]) -> tuple[Column, ...]:
         ignored = {label, *map(table.find, self.ignore)}
@@ -213,15 +226,14 @@ class LocalTable:
         label = self._schema.label
         self.notices += self._check_units((label, *self._schema.columns), "the creator's")
         if isinstance(label, CategoricalColumn):
-            indexes = index_of(self._table.categories(label.name), label.categories)
+            indexes = label.indexes(self._table)
             # A malicious creator could otherwise collect identifiers as new classes.
             is_personal = is_identifier_name(label.name) or self._table.has_dates(label.name)
             needs_known_class = len(label.categories) > 1 or is_personal
             if needs_known_class and (indexes < 0).all():
                 raise self._unknown_class(label, indexes < 0)
-            known = {name.lower() for name in label.categories}
             own = common_values(self._table, label.name, CLASSES_MAX)
-            if new := [name for name in own if name.lower() not in known]:
+            if new := [name for name in own if index_of([name], label.categories)[0] < 0]:
                 self.notices.append(
                     f"the creator has no class {quote_all(new)}; its classes are "
                     f"{quote_all(list(label.categories))}"
@@ -257,8 +269,8 @@ class LocalTable:
                 values[name] = categories[name]
         return values, len(self._table)
 
-    def check(self, description: TableDescription) -> list[str]:
-        """Compare the table with the swarm's description, and return notices for the user.
+    def check(self, description: TableDescription, totals: Mapping[str, Tensor]) -> list[str]:
+        """Compare the table with the swarm's description and totals, and return notices.
 
         Raises:
             ConfigError: The table doesn't fit, for example because of an unknown class.
@@ -276,6 +288,7 @@ class LocalTable:
         }
         notices += self._check_units([c for c in columns if c.name not in compared], "the swarm's")
         notices += self._describe_cells(columns)
+        notices += self._describe_unshared(description, totals)
         used = {column.name for column in columns}
         if unused := [column.name for column in self._schema.columns if column.name not in used]:
             notices.append(f"left out {quote_all(unused)}: no member has enough values")
@@ -283,23 +296,40 @@ class LocalTable:
 
     def tensors(self, description: TableDescription) -> tuple[Examples, Examples]:
         """Return the training examples and the validation examples. Call `check` first."""
-        label = description.label.name
+        label = description.label
         inputs = description.encode(self._table)
-        if description.classes:
-            targets = torch.tensor(index_of(self._table.categories(label), description.classes))
+        if isinstance(label, CategoricalColumn):
+            targets = torch.tensor(label.indexes(self._table))
         else:
-            targets = torch.tensor(self._table.numbers(label), dtype=torch.float32)
+            targets = torch.tensor(self._table.numbers(label.name), dtype=torch.float32)
         is_held_out = torch.tensor(self._is_held_out)
         training = Examples(inputs[~is_held_out], targets[~is_held_out])
         return training, Examples(inputs[is_held_out], targets[is_held_out])
 
     def localize(self, description: TableDescription) -> TableDescription:
         """Add this member's conventions, which a few new rows might not reveal."""
-        columns = tuple(
-            column.localized(self._table) if isinstance(column, NumericColumn) else column
-            for column in description.columns
-        )
-        return replace(description, columns=columns)
+        return replace(description, notation=self._table.notation())
+
+    def _describe_unshared(
+        self, description: TableDescription, totals: Mapping[str, Tensor]
+    ) -> list[str]:
+        """Name the columns in which this member has none of the others' few categories."""
+        notices = []
+        sums = {name: total.flatten().tolist() for name, total in totals.items()}
+        for column in description.columns:
+            if isinstance(column, NumericColumn) or column.name in self._withheld:
+                continue
+            published = _counts(self._table, column.name, CATEGORIES_MAX)
+            own = _pooled_counts(column.name, {name: [count] for name, count in published.items()})
+            pooled = _pooled_counts(column.name, sums)
+            others = [name for name, count in pooled.items() if count != own.get(name)]
+            is_few = 1 < len(own) <= UNSHARED_CATEGORIES_MAX and len(others) > 1
+            if is_few and set(map(meaning, own)).isdisjoint(map(meaning, others)):
+                notices.append(
+                    f"warning: column {column.name!r} has {quote_all(list(own))} here, but "
+                    f"{quote_all(others)} at the other members; if they mean the same, rename them"
+                )
+        return notices
 
     def _check_units(self, columns: Sequence[Column], whose: str) -> list[str]:
         """Return one notice for all doubts, or raise `ConfigError` if any is near certainty."""
@@ -340,7 +370,7 @@ class LocalTable:
         The other members already count on this one, so a few rows must not end its run.
         """
         values = self._table.categories(label.name)
-        is_unknown = index_of(values, label.categories) < 0
+        is_unknown = label.indexes(self._table) < 0
         if not is_unknown.any():
             return []
         common = common_values(self._table, label.name, CLASSES_MAX)
@@ -425,6 +455,24 @@ def _check_class_names(table: Table, label: str) -> None:
             )
 
 
+def _without_totals(table: Table, label: str, notices: list[str]) -> Table:
+    is_total = find_total_rows(table)
+    last = len(table) - 1
+    if not is_total[last] and is_named_total(table, last) and table.text(label).iloc[last]:
+        raise invalid_table(
+            table.name,
+            f"{table.locate(last)} is named like a summary, but is not the sum of the rows above",
+            "if it is a summary, remove it",
+            "if it is an example, move it up",
+        )
+    if is_total.any():
+        count = is_total.sum()
+        more = f", and {count - 1:,} more such rows" if count > 1 else ""
+        first = table.locate(int(is_total.argmax()))
+        notices.append(f"left out {first}, which is a total of other rows{more}")
+    return table.select(~is_total)
+
+
 def _labeled_rows(table: Table, label: str, notices: list[str], *, is_regression: bool) -> Table:
     has_label = ~np.isnan(table.numbers(label)) if is_regression else table.categories(label) != ""
     if has_label.sum() < ROWS_MIN:
@@ -460,7 +508,7 @@ def _hold_out(table: Table, schema: TableSchema, *, seed: int) -> Any:
 def _canonical_cells(table: Table, column: Column) -> list[str]:
     """Return text that doesn't depend on the file's format, or on the column's type in it."""
     if isinstance(column, CategoricalColumn):
-        return [value.lower() for value in table.categories(column.name)]
+        return list(map(meaning, table.categories(column.name)))
     values = column.read(table) + 0.0  # This turns -0 into 0.
     rounded = values if column.dates else values.astype(np.float32)
     return [value.hex() for value in rounded.tolist()]
@@ -484,12 +532,12 @@ def _counts(table: Table, column: str, limit: int) -> dict[str, float]:
     withheld = len(table) - sum(counts.values())
     if counts and withheld < COUNT_MIN:
         counts[next(iter(counts))] += withheld
-    return {f"count {column} = {value}": float(count) for value, count in counts.items()}
+    values = {f"count {column} = {value}": float(count) for value, count in counts.items()}
+    return values | ({f"codes {column}": float(len(table))} if are_codes(counts) else {})
 
 
 def _summarize(table: Table, name: str) -> NumericColumn:
-    dates = DateOrder.MONTH_FIRST if table.has_dates(name) else None
-    column = NumericColumn(name, 0.0, 0.0, dates=dates).localized(table)
+    column = NumericColumn(name, 0.0, 0.0, dates=table.has_dates(name))
     return _from_sums(column, _sums(table, column), len(table)) or column
 
 
@@ -513,11 +561,17 @@ def _pool(column: Column, sums: dict[str, list[float]], rows: int, *, limit: int
     """Return a column as the untrusted totals describe it."""
     if isinstance(column, NumericColumn):
         return _from_sums(column, sums.get(f"sums {column.name}"), rows)
-    prefix = f"count {column.name} = "
-    counts = {
+    merged = merge_spellings(
+        _pooled_counts(column.name, sums), as_codes=f"codes {column.name}" in sums
+    )
+    names = [name for name in merged if is_name(name)]
+    return CategoricalColumn(column.name, tuple(sorted(names[:limit]))) if names else None
+
+
+def _pooled_counts(column: str, sums: dict[str, list[float]]) -> dict[str, float]:
+    prefix = f"count {column} = "
+    return {
         name.removeprefix(prefix): total[0]
         for name, total in sums.items()
         if name.startswith(prefix) and len(total) == 1 and total[0] >= 1
     }
-    names = [name for name in merge_spellings(counts) if is_name(name)]
-    return CategoricalColumn(column.name, tuple(sorted(names[:limit]))) if names else None

@@ -4,7 +4,6 @@ The graph has one input per column, with the column's name and shape (rows,). It
 because torch can't export operations on strings.
 """
 
-import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -12,6 +11,7 @@ import numpy as np
 
 from p2pnode.recipes.columns import CYCLE_RANGE, CategoricalColumn, Column, NumericColumn
 from p2pnode.recipes.network import TableModel
+from p2pnode.recipes.spellings import patterns
 
 OPSET = 20  # The first with RegexFullMatch.
 IR_VERSION = 9  # The one that was released with this opset.
@@ -112,8 +112,8 @@ def _encode(graph: GraphBuilder, column: Column) -> list[str]:
     """Add the equivalent of `column.encode`. Each result has shape (rows, 1)."""
     values = graph.add("Unsqueeze", column.name, [1])
     if isinstance(column, CategoricalColumn):
-        patterns = map(_pattern, column.categories)
-        matches = [graph.add("RegexFullMatch", values, pattern=pattern) for pattern in patterns]
+        accepted = patterns(column.categories)
+        matches = [graph.add("RegexFullMatch", values, pattern=pattern) for pattern in accepted]
         one_hot = graph.add("Cast", graph.add("Concat", *matches, axis=1), to=FLOAT)
         numbers = np.arange(1, len(matches) + 1, dtype=np.float32)
         return [graph.add("ReduceMax", graph.add("Mul", one_hot, numbers), [1])]
@@ -129,15 +129,3 @@ def _encode(graph: GraphBuilder, column: Column) -> list[str]:
     if column.flags_missing:
         features.append(is_missing)
     return [graph.add("Cast", feature, to=FLOAT) for feature in features]
-
-
-def _pattern(category: str) -> str:
-    """Return an RE2 pattern for the spellings that `Table.categories` and `index_of` accept."""
-    if re.fullmatch(r"-?[0-9]+", category):
-        body = f"{category}([.,]0+)?"
-    elif re.fullmatch(r"-?[0-9]+\.[0-9]+", category):
-        body = category.replace(".", "[.,]")
-    else:
-        body = "".join(f"\\x{{{ord(character):x}}}" for character in category)
-        body = body.replace(r"\x{20}", r"[\s\p{Z}]+")
-    return rf"(?i)[\s\p{{Z}}]*{body}[\s\p{{Z}}]*"

@@ -1,7 +1,7 @@
 """`predict_table`: apply the result of `p2pnode train` to new rows, without a node."""
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +34,13 @@ class TablePredictions:
 
 
 def predict_table(
-    directory: str | os.PathLike[str], rows: Any, *, shared: bool = False
+    directory: str | os.PathLike[str],
+    rows: Any,
+    *,
+    shared: bool = False,
+    decimal: str | None = None,
+    date_order: str | None = None,
+    sheet: str | None = None,
 ) -> TablePredictions:
     """Predict the label of each row with a model that `p2pnode train` wrote.
 
@@ -42,16 +48,19 @@ def predict_table(
 
     Args:
         directory: The model's directory.
-        rows: The path of a CSV or Parquet file, or a pandas data frame.
+        rows: The path of a CSV, Parquet or .xlsx file, or a pandas data frame.
         shared: Use the model that all members share, instead of your blend of it with your own
             models. That suits rows from another site.
+        decimal: "point" or "comma", if the rows differ in that from your training data.
+        date_order: Likewise "day-first", "month-first" or "year-first".
+        sheet: The title of a workbook's sheet, if several have the columns.
 
     Returns:
         The predictions. Show their `notices` to the user.
 
     Raises:
         ConfigError: The directory has no model, the extra `train` is not installed, a
-            column is missing, or a cell is malformed.
+            column is missing, or a cell is malformed or ambiguous.
 
     Example:
         ```python
@@ -63,18 +72,21 @@ def predict_table(
 
     import numpy as np
 
-    from p2pnode.recipes.columns import NumericColumn, describe_doubts, index_of
+    from p2pnode.recipes.columns import CategoricalColumn, NumericColumn, describe_doubts
     from p2pnode.recipes.files import read_frame, read_table
+    from p2pnode.recipes.notation import Notation
     from p2pnode.recipes.optimization import predict
     from p2pnode.recipes.result import read_result
+    from p2pnode.recipes.total_rows import find_total_rows
     from p2pnode.status.metric_sums import Predictions, compute_metrics
 
     description, model = read_result(Path(directory), shared=shared)
-    table = read_table(Path(rows)) if isinstance(rows, str | os.PathLike) else read_frame(rows)
-    table.require(
-        [column.name for column in description.columns],
-        "name your columns as in training, or add an empty column",
-    )
+    given = Notation.of(decimal=decimal, date_order=date_order)
+    names = [column.name for column in description.columns]
+    is_path = isinstance(rows, str | os.PathLike)
+    table = read_table(Path(rows), names, sheet=sheet) if is_path else read_frame(rows)
+    table = replace(table, given=given, trained=description.notation)
+    table.require(names, "name your columns as in training, or add an empty column")
     notices = list(table.notices)
     doubts = []
     for column in description.columns:
@@ -91,9 +103,9 @@ def predict_table(
     classes = description.classes
     targets: Any = None
     has_label = np.zeros(len(table), dtype=bool)
-    if table.find(label) and classes:
+    if table.find(label) and isinstance(description.label, CategoricalColumn):
         values = table.categories(label)
-        targets = index_of(values, classes)
+        targets = description.label.indexes(table)
         has_label = targets >= 0
         if len(unknown := np.flatnonzero(~has_label & (values != ""))):
             first = int(unknown[0])
@@ -104,6 +116,11 @@ def predict_table(
     elif table.find(label):
         targets = table.numbers(label)
         has_label = ~np.isnan(targets)
+    if has_label.any() and (is_total := find_total_rows(table) & has_label).any():
+        has_label &= ~is_total
+        notices.append(
+            f"{table.locate(int(is_total.argmax()))} is a total; the metrics leave it out"
+        )
     metrics = {}
     if has_label.any():
         compared = Predictions.of(outputs.numpy()[has_label], targets[has_label])

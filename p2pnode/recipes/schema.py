@@ -12,7 +12,8 @@ import numpy as np
 
 from p2pnode.ipc.statistics import COUNT_MIN
 from p2pnode.recipes.columns import Column, invalid_description, is_name, parse_columns, parse_label
-from p2pnode.recipes.files import Table
+from p2pnode.recipes.spellings import TRUTH_VALUES, are_codes, merge_spellings
+from p2pnode.recipes.table import Table
 
 TEXT_LENGTH_MIN = 40  # Characters. Longer values, on average, are free text.
 IDENTIFIER_ROWS_MIN = 20  # Fewer distinct integers can be a coincidence.
@@ -68,19 +69,11 @@ class TableSchema:
 
 def common_values(table: Table, column: str, limit: int) -> dict[str, int]:
     """Return the counts of the values that may be published, most frequent first."""
-    counts = merge_spellings(Counter(table.categories(column)))
+    written = Counter(table.categories(column))
+    as_codes = are_codes(value for value, count in written.items() if count >= COUNT_MIN)
+    counts = merge_spellings(written, as_codes=as_codes)
     common = [(value, n) for value, n in counts.items() if n >= COUNT_MIN and is_name(value)]
     return {value: int(count) for value, count in common[:limit]}
-
-
-def merge_spellings(counts: dict[str, Any]) -> dict[str, float]:
-    """Add up names that differ only in case under the usual spelling, most frequent first."""
-    spellings: dict[str, str] = {}
-    merged: dict[str, float] = {}
-    for name in sorted(counts, key=lambda name: (-counts[name], name)):
-        spelling = spellings.setdefault(name.lower(), name)
-        merged[spelling] = merged.get(spelling, 0) + counts[name]
-    return dict(sorted(merged.items(), key=lambda item: -item[1]))
 
 
 def is_numeric(table: Table, column: str) -> bool:
@@ -89,7 +82,7 @@ def is_numeric(table: Table, column: str) -> bool:
         return False
     cells = table.text(column)
     present = cells[cells != ""]
-    words = cells[table.non_numbers(column)]
+    words = cells[table.non_numbers(column) | cells.str.lower().isin(TRUTH_VALUES)]
     if present.nunique() <= MIXED_CATEGORIES_MAX and present.str.contains(_BAND).any():
         return False
     if len(words) <= TEXT_SHARE_MAX * len(present):

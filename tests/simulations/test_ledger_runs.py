@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from p2pnode.config.privacy import Private
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import load
@@ -201,9 +202,10 @@ def test_a_fleet_with_a_short_privacy_budget_publishes_every_update(steps, is_ag
     scenario = Scenario(
         nodes=6,
         hidden=(8,),
-        private={"epsilon": 8, "steps": steps},
+        private=Private(epsilon=8, steps=steps),
         limits={"aggregation_members_min": 4},
-        seconds=4.0,
+        seconds=9.0,
+        step_s=0.25,
         evaluate_s=1e6,
     )
     assert bool(run(scenario).ledger.aggregated) == is_aggregated

@@ -8,6 +8,7 @@ import random
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import date, timedelta
 from importlib.util import find_spec
 from pathlib import Path
@@ -23,7 +24,7 @@ import p2pnode
 from p2pnode.errors import ErrorCode
 from p2pnode.recipes.description import TableDescription
 from p2pnode.recipes.ending import LocalEnding
-from p2pnode.recipes.files import DateOrder, read_frame, read_table
+from p2pnode.recipes.files import read_frame, read_table
 from p2pnode.recipes.local_table import TableReader, describe
 from p2pnode.recipes.optimization import Optimization, train_alone
 from p2pnode.recipes.result import EvaluationRow, ModelCard, read_result, write_result
@@ -103,12 +104,13 @@ def agree(reader: TableReader, *paths: Path) -> tuple[Any, list[Any]]:
     sent = json.dumps(describe(schema, totals, rows).to_json())
     description = TableDescription.parse(json.loads(sent))
     for member in members:
-        member.notices += member.check(description)
+        member.notices += member.check(description, totals)
     return description, members
 
 
 def train(path: Path, out: Path, label: str = "outcome", steps: int = 30) -> None:
     description, (data,) = agree(tables(label), path)
+    description = data.localize(description)
     examples, _ = data.tensors(description)
     torch.manual_seed(0)
     model = description.build_model()
@@ -144,6 +146,8 @@ DIALECTS = {
     "spaces": TEXT.replace(",", " , "),
     "no-break spaces": TEXT.replace(" ", "\u00a0"),
     "pipes": as_csv(patients(), "|"),
+    "title": f"Patients of 2026, by outcome\n\n{TEXT}",
+    "padded title": f"Patients;;;\nExported:;today;;\n;;;\n{GERMAN}",
     "other order and case": [
         {name.upper(): row[name].upper() for name in reversed(row)} for row in patients()
     ],
@@ -172,8 +176,6 @@ def test_every_dialect_gives_the_same_examples(dialect: str, tmp_path: Path) -> 
         ("x;y\n1.234,5;a\n-2;a", [1234.5, -2]),
         ('x,y\n"1,234",a\n5,a', [1234, 5]),
         ("x;y\n1\u202f234,5;a\n1'234'567;a", [1234.5, 1234567]),
-        ("x;y\n1,234;a\n5;a", [1.234, 5]),
-        ("x;y\n1.234;a\n5;a", [1.234, 5]),
         ('x,y\n"$1,200.50",a\n-$3,a\n4 €,a\n< 0.5,a\n3+,a\n40%,a', [1200.5, -3, 4, 0.5, 3, 40]),
         ("x;y\n1.200 €;3,50 €\n950 €;4 €", [1200, 950]),
         ("x;y\n1.234;0,5\n5;2", [1234, 5]),
@@ -194,7 +196,6 @@ MALFORMED: dict[str, tuple[Rows | str | bytes, ErrorCode, list[str]]] = {
     "empty.csv": ("", INVALID, []),
     "only-header.csv": ("age,weight,ward,outcome\n", INVALID, []),
     "no-header.csv": ("63,80.5,3,sick\n" * 20, INVALID, ["line 1"]),
-    "title.csv": (f"Patients of 2026\n{TEXT}", INVALID, ["line 2", "title"]),
     "long-row.csv": (with_line("63,80,5,Süd,sick"), INVALID, ["line 9"]),
     "short-row.csv": (with_line("63,80.5"), INVALID, ["line 9"]),
     "open-quote.csv": (with_line('63,80.5,"Süd,sick'), INVALID, ["line 9"]),
@@ -274,7 +275,7 @@ def test_rare_class_is_left_out_but_a_late_members_common_class_is_refused(tmp_p
     rows = patients() + changed(patients(10), "outcome", lambda _: "cured")
     late = tables(None).read(written(tmp_path, rows), data.schema(), seed=0)
     with raises(ErrorCode.INVALID_TABLE, "cured"):
-        late.check(description)
+        late.check(description, {})
 
 
 def test_statistics_do_not_reveal_a_few_exceptional_rows(tmp_path: Path) -> None:
@@ -294,13 +295,6 @@ def test_creator_cannot_collect_identifiers_as_classes(tmp_path: Path) -> None:
     schema["label"] = {"name": "surname", "categories": []}
     with raises(ErrorCode.INVALID_TABLE):
         tables(None).read(path, schema, seed=0)
-
-
-def test_point_is_never_silently_read_as_a_thousands_separator(tmp_path: Path) -> None:
-    frame = read_frame({"gravity": [1.015], "answers": ["1,2"]})
-    assert frame.numbers("gravity").tolist() == [1.015]
-    [notice] = read_table(written(tmp_path, 'gravity,answers\n1.015,"1,2"')).notices
-    assert "'gravity'" in notice
 
 
 def test_wavelengths_are_column_names(tmp_path: Path) -> None:
@@ -477,14 +471,15 @@ def test_members_write_dates_in_their_own_way(written_as: str, tmp_path: Path) -
     expected = description.encode(read_table(paths[0]))
     assert expected.shape[1] == 3 + 4
     assert torch.equal(description.encode(read_table(paths[1])), expected)
-    ambiguous = read_table(written(tmp_path, rows[:1]))
-    assert torch.equal(guest.localize(description).encode(ambiguous), expected[:1])
+    trained = guest.localize(description).notation
+    ambiguous = replace(read_table(written(tmp_path, rows[:1])), trained=trained)
+    assert torch.equal(description.encode(ambiguous), expected[:1])
 
 
 def test_reads_short_birth_years_and_skips_placeholder_dates() -> None:
-    table = read_frame({"day": ["1/1/69", "1/2/00", "9999-12-31", "soon", ""]})
-    days = table.days("day", DateOrder.MONTH_FIRST).tolist()
-    assert days == pytest.approx([-365, 10958] + [math.nan] * 3, nan_ok=True)
+    table = read_frame({"day": ["1/1/69", "1/22/00", "9999-12-31", "soon", ""]})
+    days = table.days("day").tolist()
+    assert days == pytest.approx([-365, 10978] + [math.nan] * 3, nan_ok=True)
 
 
 def test_a_colder_site_gets_one_warning_but_fahrenheit_is_refused(tmp_path: Path) -> None:

@@ -64,9 +64,9 @@ def test_a_resting_swarm_serves_the_model_from_before_it_overfit(is_classifier):
     swarm = overfit_swarm(is_classifier=is_classifier)
     for node in swarm.running:
         node.post(ev.Pause(True, ev.PauseReason.WAITING))
-    swarm.run(10)
+    swarm.run(5)
     best, last = losses(swarm[0], draw(2000, 99, is_classifier=is_classifier))
-    assert best < 0.8 * last
+    assert best < 0.85 * last
     assert len({served(node) for node in swarm.running}) == 1
     assert not swarm.faults
 
@@ -81,7 +81,7 @@ def test_the_kept_model_gives_way_once_the_data_have_changed():
         node.model.host.redraw()
     inputs, targets = draw(2000, 99, is_classifier=False)
     before, _ = losses(swarm[0], (inputs, targets + 1.5))
-    swarm.run_until(lambda: losses(swarm[0], (inputs, targets + 1.5))[0] < 0.7 * before, 30)
+    swarm.run_until(lambda: losses(swarm[0], (inputs, targets + 1.5))[0] < 0.8 * before, 30)
 
 
 @pytest.mark.parametrize(

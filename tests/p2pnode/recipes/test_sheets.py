@@ -18,6 +18,7 @@ FILES = {
 @pytest.mark.parametrize("name", FILES)
 def test_train_reads(name: str, tmp_path: Path) -> None:
     pytest.importorskip("pandas")
+    pytest.importorskip("bs4")
     from p2pnode.recipes.files import read_table
 
     content, answer = FILES[name]
