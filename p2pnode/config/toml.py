@@ -41,8 +41,7 @@ def read_toml(path: Path, stored_format: Format) -> tuple[str, dict[str, Any]]:
         line = f"{path} isn't UTF-8 text"
         raise _unreadable(path, line, "save it again with that encoding") from None
     except tomllib.TOMLDecodeError as error:
-        hint = "put strings in 'quotes', and multiline strings in '''three'''"
-        raise _unreadable(path, f"{path} is not TOML: {error}", hint) from None
+        raise _unreadable(path, f"{path} is not TOML: {error}", _find_remedy(error)) from None
     except ValueError as error:
         raise _unreadable(path, f"{path} can't be used: {error}", "name another file") from None
     version = document.pop(VERSION_KEY, FIRST_VERSION)
@@ -51,6 +50,19 @@ def read_toml(path: Path, stored_format: Format) -> tuple[str, dict[str, Any]]:
         raise _unreadable(path, line, f"write {VERSION_KEY} = {stored_format.version}")
     stored_format.check(version, path)
     return text, document
+
+
+def _find_remedy(error: tomllib.TOMLDecodeError) -> str:
+    line = error.doc.split("\n")[error.lineno - 1]
+    if error.msg.startswith("Cannot"):  # "overwrite a value", "declare … twice"
+        return "remove one of the two"
+    if re.search(r"=\s*(true|false)\s*(#|$)", line, re.IGNORECASE):
+        return "write true and false in lowercase"
+    if re.search(r"=\s*-?[0-9]+,[0-9]", line):
+        return "write a number with a decimal point, and a list in [brackets]"
+    if error.msg.startswith("Expected '='"):
+        return "write each setting as key = value"
+    return "put strings in 'quotes', and multiline strings in '''three'''"
 
 
 def parse_toml(text: str) -> dict[str, Any]:

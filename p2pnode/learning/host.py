@@ -16,6 +16,7 @@ from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.stash import stash
 from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
 from p2pnode.learning.label_meter import LabelMeter
+from p2pnode.learning.refit.averages import Averages
 from p2pnode.learning.refit.observing import RefitSource
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.learning.score import Validation
@@ -32,6 +33,7 @@ class Host(ABC):
         adds_at_once: False if `add` takes effect only when the learner has returned.
         has_local_layers: True if it also trains parameters that peers don't receive.
         optimizers: Sees each optimizer step.
+        averages: The other tensors that training changes.
         labels: Summarizes the classes in the training steps.
         refit_source: Observes the samples for a refit, or is None with a privacy budget.
         statistics: The model's running statistics. The host follows the pooled ones.
@@ -42,6 +44,7 @@ class Host(ABC):
     optimizers: OptimizerHook
     statistics: RunningStatistics
     labels: LabelMeter
+    averages: Averages
     refit_source: RefitSource | None = None
     adds_at_once = True
     has_local_layers = False

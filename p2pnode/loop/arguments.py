@@ -145,8 +145,13 @@ def parse_resume_step(resume_step: Any, *, plan: int) -> int | Literal["run"]:
     return int(resume_step)
 
 
-def parse_plan(steps: float, patience_s: float | None, config: dict[str, object]) -> dict[str, Any]:
+def parse_plan(
+    steps: float | None, patience_s: float | None, config: dict[str, object]
+) -> dict[str, Any]:
     """Return the node's settings for these arguments. This takes `evaluate_only` from `config`."""
+    is_evaluator = config.pop("evaluate_only", False) or steps is None
+    if steps is None:
+        steps = 0
     if steps != math.inf and not _is_count(steps):
         raise ConfigError(
             f"steps must be the number of calls of step() in the whole run, or math.inf for an "
@@ -154,8 +159,16 @@ def parse_plan(steps: float, patience_s: float | None, config: dict[str, object]
             code=ErrorCode.INVALID_VALUE,
             subject="steps",
         )
+    if not (steps or is_evaluator):
+        raise ConfigError(
+            "steps is 0, so this member would not train",
+            "if its data are less than one batch, set drop_last=False or lower the batch size",
+            "if it only evaluates, leave out steps",
+            code=ErrorCode.INVALID_VALUE,
+            subject="steps",
+        )
     settings: dict[str, Any] = {"steps": 0 if steps == math.inf else int(steps)}
-    settings["evaluate_only"] = config.pop("evaluate_only", False) or not steps
+    settings["evaluate_only"] = is_evaluator
     if patience_s is not None:
         settings["patience_s"] = patience_s
     return settings

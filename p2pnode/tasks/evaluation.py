@@ -27,6 +27,7 @@ from p2pnode.user_code.errors import failure_location
 
 VALIDATION_SAMPLES_MAX = 256  # For the validation check of a merge, which then takes milliseconds.
 
+WITNESSES = 16  # Samples that show whether a model can have a finite loss.
 PRECISIONS = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 Score = tuple[float, float | None]  # The mean loss, and the metric if the task has one.
@@ -143,9 +144,23 @@ def find_nonfinite_samples(
     """Return the samples whose individual loss is not finite, with a description of each.
 
     A label or a token id that is out of range leaves a sample without a loss, and counts too.
-    If that applies to most samples, the model is at fault and the result is empty.
+    If that applies to most samples, the model is at fault and the result is empty. A few samples
+    can't show that, so others are tried too.
     """
     indices = list(indices)
+    problems = _find_problems(task, model, samples, indices, beat)
+    if 2 * len(problems) <= len(indices):
+        return problems
+    if len(indices) >= WITNESSES:
+        return {}
+    others = range(0, len(samples), max(1, len(samples) // WITNESSES))[:WITNESSES]
+    is_model_sound = 2 * len(_find_problems(task, model, samples, others, beat)) <= len(others)
+    return problems if is_model_sound else {}
+
+
+def _find_problems(
+    task: Task, model: nn.Module, samples: Samples, indices: Iterable[int], beat: Callable[[], None]
+) -> dict[int, str]:
     problems = dict[int, str]()
     device = model_device(model)
     with evaluating(model), autocast(task, device):
@@ -161,7 +176,7 @@ def find_nonfinite_samples(
                 if not math.isfinite(loss):
                     problems[index] = f"has a loss of {loss}"
             beat()
-    return problems if 2 * len(problems) <= len(indices) else {}
+    return problems
 
 
 def evaluation_batch(task: Task) -> int:

@@ -119,7 +119,8 @@ class Shard:
         if size != len(labels):  # type: ignore[arg-type]
             raise ConfigError(
                 f"shard.split expects one label for each sample, not {tuple(np.shape(labels))}",
-                "pass the class indices, such as targets.argmax(1)",
+                "if each sample has one class, pass its index, such as targets.argmax(1)",
+                "if it has several labels, pass one of them, such as targets[:, 0]",
                 code=ErrorCode.INVALID_VALUE,
                 subject="labels",
             )

@@ -298,7 +298,14 @@ def _find_pair_problem(data: tuple[Any, ...]) -> str | None:
     counts = [[len(part) for part in tensors_in(side)] for side in data]
     if not all(counts):
         return with_hints("lacks inputs or targets", "pass samples and their targets")
-    if len(set(counts[0] + counts[1])) > 1:
+    for side, name in zip(counts, ("inputs", "targets"), strict=True):
+        if len(set(side)) > 1:
+            return with_hints(
+                f"has {name} of different lengths: {', '.join(map(str, side))}",
+                "give each tensor one row per sample",
+                "for a graph, pass a list with one (inputs, targets) per graph, and collate",
+            )
+    if counts[0][0] != counts[1][0]:
         return with_hints(
             f"has {counts[0][0]} inputs but {counts[1][0]} targets", "pass one target per sample"
         )
@@ -393,7 +400,9 @@ def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> 
     _check_loss_value(field, task, loss, outputs, batch)
     if not torch.isfinite(loss) and not find_nonfinite_samples(task, task.model, samples, indices):
         raise _nonfinite_loss(field, loss, batch)
-    if not task.reward and not loss.requires_grad and trained_parameters(task.model):
+    # In evaluation mode, a model may use a frozen average of its weights.
+    has_frozen = any(not value.requires_grad for value in task.model.parameters())
+    if not (task.reward or loss.requires_grad or has_frozen) and trained_parameters(task.model):
         raise _invalid(
             "loss",
             "the loss doesn't depend on the model's parameters",
@@ -432,7 +441,9 @@ def _nonfinite_loss(field: str, loss: Tensor, batch: Batch) -> ConfigError:
         )
         return _invalid(field, message)
     message = with_hints(
-        f"the loss of the untrained model on {field} is {loss.item()}", "normalize the inputs"
+        f"the loss of the untrained model on {field} is {loss.item()}",
+        "normalize the inputs",
+        "if most samples have only masked labels, remove those",
     )
     return _mismatch(field, message)
 

@@ -257,6 +257,7 @@ class StepsTaken:
         refit_obstacle: Why the trainer would send no sums for a refit, or None if unknown.
         prefers_kept: True if an earlier model that the trainer has kept is the better one.
         may_compare: True if the trainer can compare the shared model with a kept one.
+        has_averages: True if its model has moving averages to pool.
     """
 
     first: int
@@ -282,6 +283,7 @@ class StepsTaken:
     refit_obstacle: RefitObstacle | None = None
     prefers_kept: bool = False
     may_compare: bool = False
+    has_averages: bool = False
 
 
 UNKNOWN_SAMPLES = 1024  # A header states this number exactly.

@@ -14,6 +14,7 @@ LAYER_BYTES_MAX = 4 * LAYER_VALUES_MAX
 WHOLE_MODEL = "*"  # In place of a name: the values are those of all shared parameters.
 LAYER_ID_BYTES = 8
 COMPARISON = b"\x00cmp"  # The start of a `FitPoll.layer` that asks for a comparison.
+AVERAGES = b"\x00avg"  # Likewise, for a refit whose first exchange pools moving averages.
 TENSOR_NAME_BYTES_MAX = 512
 NAMED_CLASSES_MAX = 8
 EXCHANGES_MAX = 10  # In one refit.
@@ -31,7 +32,7 @@ class RefitOutcome(IntEnum):
     EARLIER_IS_BETTER = 5  # The model that members have kept from an earlier refit.
     # A comparison ends with that outcome, or with one of these.
     LATEST_IS_BEST = 6
-    UNCOMPARED = 7
+    UNCOMPARED = 7  # Also for pooled averages without a layer.
 
 
 class RefitObstacle(Enum):
@@ -48,13 +49,13 @@ class RefitObstacle(Enum):
     FEW_SAMPLES = "few-samples"
 
     @property
-    def allows_comparison(self) -> bool:
-        """True if at most the last layer is in the way."""
+    def is_silencing(self) -> bool:
+        """False if at most the last layer is in the way, so that the member sends other sums."""
         return self in (
-            RefitObstacle.NONE,
-            RefitObstacle.NO_LAYER,
-            RefitObstacle.OTHER_LOSS,
-            RefitObstacle.FEW_SAMPLES,
+            RefitObstacle.OFF,
+            RefitObstacle.UNTRAINED,
+            RefitObstacle.DROPS_ROUNDS,
+            RefitObstacle.OTHER_MODEL,
         )
 
 

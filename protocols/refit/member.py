@@ -109,6 +109,7 @@ class Refit:
         self._obstacle = obstacle  # As the trainer has last reported.
         self._corrects_drift = False
         self._may_compare = False
+        self._has_averages = False
         self._compares = False  # True if the last poll that it has led was for a comparison.
         self._report: RefitReport | None = None
         # The shared model, and what this member has done for it.
@@ -135,6 +136,7 @@ class Refit:
         self._obstacle = result.refit_obstacle or self._obstacle
         self.serving.prefers_kept = result.prefers_kept
         self._may_compare = result.may_compare
+        self._has_averages = result.has_averages
         self._occasions.on_trained(result.steps)
         if not result.is_partial:
             self._corrects_drift = result.drift is Drift.CORRECTED
@@ -180,7 +182,7 @@ class Refit:
         if result.sums:
             fit.add(Sums.unpack(result.sums))
         if fit.is_leader and not result.sums:
-            self._leads = LEADS_MAX
+            self._leads = self._leads if fit.exchange else LEADS_MAX  # It may still pool averages.
             self._held = None
             self._tree.give_up(turn)
         elif not fit.poll.layer:
@@ -225,8 +227,9 @@ class Refit:
         self._tree.finish(fit, result.data, turn)
         self._witnessed = result.id
         if not fit.poll.is_comparison:
-            self._report = result.body.report
-            is_earlier = self._report.outcome is RefitOutcome.EARLIER_IS_BETTER
+            report = result.body.report
+            self._report = self._report if report.outcome in _COMPARED else report
+            is_earlier = report.outcome is RefitOutcome.EARLIER_IS_BETTER
             self._occasions.on_refit_ended(is_useful=result.has_layer or is_earlier)
         if not fit.poll.is_training:
             self.results.offer(result, turn.now)
@@ -376,8 +379,10 @@ class Refit:
         if not self._context.active:
             return False
         has_ended = self.results.is_final or self._rounds.pace.has_missed_end
-        may_compare = self._may_compare and self.obstacle.allows_comparison
-        return (may_compare or self.obstacle is RefitObstacle.NONE) and not has_ended
+        has_other_sums = (
+            self._may_compare or self._has_averages
+        ) and not self.obstacle.is_silencing
+        return (has_other_sums or self.obstacle is RefitObstacle.NONE) and not has_ended
 
     @property
     def _lacks_result(self) -> bool:

@@ -111,14 +111,13 @@ class Learners:
         self._budgets = [_budget(task, uses_gradients=mode.uses_optimizer) for task in tasks]
         learned = frozenset[str]()  # The buffers that training changes.
         if mode.uses_optimizer:  # Train and evaluate once, as a daemon does when it starts.
-            learned = try_task(
-                name_of(scenario.task),
-                tasks[0],
-                builder.shard(0),
-                self._data[0],
-                self._test,
-                Heartbeat(),
-            ).learned
+            name = name_of(scenario.task)
+            # A single sample is too little for some layers, such as BatchNorm.
+            lonely = [row for row, data in enumerate(self._data) if row and len(data) == 1]
+            for row in (*lonely[:1], 0):
+                shard = builder.shard(first + row if row else 0)
+                trial = try_task(name, tasks[row], shard, self._data[row], self._test, Heartbeat())
+            learned = trial.learned
         self.schema = shared_schema(tasks[0], learned)
         self._names = [spec.name for spec in self.schema.tensors]
         self._tasks = tasks

@@ -204,7 +204,7 @@ def test_a_fleet_with_a_short_privacy_budget_publishes_every_update(steps, is_ag
         hidden=(8,),
         private=Private(epsilon=8, steps=steps),
         limits={"aggregation_members_min": 4},
-        seconds=9.0,
+        seconds=16.0,
         step_s=0.25,
         evaluate_s=1e6,
     )

@@ -78,7 +78,7 @@ class Site:
         defaults = {"patience_s": None if steps == math.inf else math.inf, "timeout_s": COME_S}
         self.swarm = p2pnode.join(
             network() if model is None else model,
-            steps=steps,
+            steps=steps or None,
             invitation=self.invitation,
             data_dir=self.directory,
             config=ALONE | {"name": self.name} | options.pop("config", {}),

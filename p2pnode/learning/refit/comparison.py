@@ -70,7 +70,7 @@ class Comparison:
         """`scores` are those of the current and the kept model, if this member has that."""
         if scores is None:
             return cls(members=1, waiting=is_waiting, samples=samples)
-        latest, kept = map(_quality_of, scores)
+        latest, kept = (_quality_of(each, beside=scores[1]) for each in scores)
         return cls(
             members=1,
             waiting=is_waiting,
@@ -107,6 +107,10 @@ class Comparison:
         return RefitOutcome.LATEST_IS_BEST
 
 
-def _quality_of(score: Score) -> Quality:
+def _quality_of(score: Score, *, beside: Score) -> Quality:
+    """Leave out the samples that have no loss for the kept model either, such as masked ones."""
+    pairs = zip(score.parts, beside.parts, strict=False)
+    if parts := [part for part, other in pairs if not math.isnan(other.loss)]:
+        score = Score.of_parts(parts, score.accuracy)
     loss = score.loss if abs(score.loss) < LOSS_MAX else LOSS_MAX
     return Quality(loss, score.accuracy if math.isfinite(score.accuracy) else 0.0)

@@ -40,7 +40,7 @@ class Leader:
         sums: Those of the first exchange.
         quorum: The members that have trained lately.
         has_drift: See `Census`.
-        has_bias: See `Solver`, also for `relative_gain_min`.
+        has_bias: See `Solver`, also for `relative_gain_min` and `exchanges`.
     """
 
     def __init__(
@@ -52,9 +52,11 @@ class Leader:
         has_drift: bool,
         has_bias: bool,
         relative_gain_min: float,
+        exchanges: int = 1,
     ) -> None:
         self._own = own
         self._has_bias = has_bias
+        self._exchanges = exchanges
         self._relative_gain_min = relative_gain_min
         self._memory, totals = Memory.take_from(Sums.unpack(sums), classes=own.logits.shape[1])
         self._first = first = self._unpack(totals.pack())
@@ -96,9 +98,10 @@ class Leader:
         if self._solver is not None:
             self._solver.update(totals)
             return
+        self._exchanges += 1
         first = self._first
         totals = replace(totals, class_sums=first.class_sums * self._factors)
-        self._solver = self._make_solver(totals, Quorum(round(first.members)), exchanges=2)
+        self._solver = self._make_solver(totals, Quorum(round(first.members)))
 
     def conclude(self) -> tuple[RefitReport, Floats | None]:
         """See `Solver`. With `EARLIER_IS_BETTER`, a change is for members without a kept model."""
@@ -149,14 +152,14 @@ class Leader:
         has_skew = self._memory.label_skew > LABEL_SKEW_MIN
         return not has_skew and shift < LABEL_SHIFT_MIN * self._missing_share
 
-    def _make_solver(self, first: Totals, quorum: Quorum, *, exchanges: int = 1) -> Solver:
+    def _make_solver(self, first: Totals, quorum: Quorum) -> Solver:
         return Solver(
             self._own,
             first,
             quorum,
             has_bias=self._has_bias,
             relative_gain_min=self._relative_gain_min,
-            exchanges=exchanges,
+            exchanges=self._exchanges,
         )
 
     def _unpack(self, sums: bytes) -> Totals:

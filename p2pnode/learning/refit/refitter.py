@@ -65,6 +65,9 @@ class Work:
     kept_records: Records | None = None  # The same samples, as the kept model sees them.
     leader: Leader | None = None
     is_compared: bool = False  # True if the last sums were for a comparison.
+    is_pooling: bool = False  # True if they were those of the moving averages.
+    averages: State = field(default_factory=State)  # Pooled. The snapshot then has them too.
+    pooled_question: bytes = b""  # That has brought them.
 
 
 class Refitter(ABC):
@@ -249,6 +252,7 @@ class Refitter(ABC):
                     has_drift=self._has_drift,
                     has_bias=bool(layer.bias),
                     relative_gain_min=LAGGING_GAIN_MIN if will_lag else 0.0,
+                    exchanges=2 if work.pooled_question else 1,
                 )
             else:
                 work.leader.update(job.totals)

@@ -111,7 +111,8 @@ class Keeper:
         """True for a task in an open-ended run. A script or a plan decides itself when to stop."""
         source = self._host.refit_source
         is_task = source is not None and source.is_immediate and self._scorer.is_cheap
-        return is_task and self.may_keep and not self._is_planned()
+        has_averages = bool(self._host.averages.names)  # A kept model would lack them.
+        return is_task and self.may_keep and not (self._is_planned() or has_averages)
 
     @property
     def is_waiting(self) -> bool:

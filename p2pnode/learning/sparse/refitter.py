@@ -34,7 +34,9 @@ from p2pnode.protocols.api.jobs import (
     Verdict,
 )
 from p2pnode.protocols.api.refit import (
+    AVERAGES,
     COMPARISON,
+    FittedLayer,
     ModelCut,
     RefitObstacle,
     RefitOutcome,
@@ -91,6 +93,7 @@ class SparseRefitter(Refitter):
         self._fitted_names: list[str] = []
         self._fitted_id = b""
         self._is_whole = False
+        self._failed_version: int | None = None  # Of the sum, if it had no samples for a refit.
         self._observed_at = 0  # In trained samples.
 
     @property
@@ -173,7 +176,8 @@ class SparseRefitter(Refitter):
         return work is None or work.kept_records is not None
 
     def _serve(self, job: UseLayer, trained: Snapshot) -> None:
-        if not (tensors := unpack_layer(job.layer, self._model.shapes)):
+        layer, averages = self._host.averages.take_from(job.layer)
+        if not (tensors := unpack_layer(layer, self._model.shapes) | averages):
             return
         on_device = {name: value.to(self._model.device) for name, value in tensors.items()}
         weights = StreamedModel(sources_of(trained.weights) | on_device)
@@ -214,15 +218,49 @@ class SparseRefitter(Refitter):
     def _measure(self, job: MeasureLayer) -> LayerMeasured:
         if job.compares or job.layer.startswith(COMPARISON):
             return self._compare(job)
+        is_last_model = job.cut is None or not job.cut.is_copied
+        if job.layer.startswith(AVERAGES) or (
+            not job.layer and is_last_model and self._host.averages.names
+        ):
+            return self._measure_with_averages(job)
         result = super()._measure(job)
         if result.sums or job.layer or not self._keeper.may_compare:
             return result
         return replace(self._compare(job), obstacle=result.obstacle)  # It can't lead a refit.
 
+    def _measure_with_averages(self, job: MeasureLayer) -> LayerMeasured:
+        """The first question brings the pooled averages, with which the refit then begins."""
+        averages = self._host.averages
+        source = self._source
+        sends = (
+            job.sends and job.layer in (b"", averages.id) and not self._find_obstacle().is_silencing
+        )
+        work = self._hold(job, is_measured=sends)
+        if not sends or source is None or work is None:
+            return LayerMeasured()
+        work.is_pooling = not job.question
+        if work.is_pooling:
+            work.pooled_question = b""
+            return LayerMeasured(sums=averages.measure(self._own_weight(source)), layer=averages.id)
+        if not work.pooled_question:
+            try:
+                work.averages = averages.mean(job.question)
+            except ValueError:
+                return LayerMeasured()
+            work.pooled_question = job.question
+            work.obstacle = work.records = None
+            weights = StreamedModel(sources_of(work.snapshot.weights) | work.averages)
+            work.snapshot = replace(work.snapshot, weights=weights)
+        is_first = job.question == work.pooled_question
+        result = super()._measure(MeasureLayer(question=b"" if is_first else job.question))
+        if not (result.sums or result.is_pending):
+            self._failed_version = work.snapshot.version
+        return result
+
     def _compare(self, job: MeasureLayer) -> LayerMeasured:
         keeper = self._keeper
         source = self._source
-        sends = job.sends and keeper.may_compare and self._find_obstacle().allows_comparison
+        sends = job.sends and keeper.may_compare and not self._find_obstacle().is_silencing
         work = self._hold(job, is_measured=sends)
         if not sends or source is None or work is None or not self._is_valid(work.snapshot):
             return LayerMeasured()
@@ -280,11 +318,31 @@ class SparseRefitter(Refitter):
         return Quorum(*self._authors.count_recent())
 
     def _solve(self, job: SolveLayer) -> LayerSolved:
-        if job.totals and self._work is not None and self._work.is_compared:
+        work = self._work
+        if not job.totals:
+            return self._pack_kept_model()
+        if work is not None and work.is_pooling:
+            return self._pool(work, job.totals)
+        if work is not None and work.is_compared:
             outcome = Comparison.unpack(job.totals).decide(self._find_quorum(job))
             return LayerSolved(report=RefitReport(outcome))
-        if job.totals:
-            return super()._solve(job)
+        result = super()._solve(job)
+        if work is None or result.report is None or not work.pooled_question:
+            return result
+        return replace(result, layer=self._host.averages.add_to(result.layer, work.averages))
+
+    def _pool(self, work: Work, totals: bytes) -> LayerSolved:
+        has_failed = self._failed_version == work.snapshot.version
+        if self._find_obstacle() is RefitObstacle.NONE and not has_failed:
+            return LayerSolved(question=totals)
+        averages = self._host.averages
+        try:
+            layer = averages.add_to(FittedLayer(), averages.mean(totals))
+        except ValueError:
+            return LayerSolved()
+        return LayerSolved(report=RefitReport(RefitOutcome.UNCOMPARED), layer=layer)
+
+    def _pack_kept_model(self) -> LayerSolved:
         if (kept := self._keeper.preferred) is None or not self._keeper.is_small:
             return LayerSolved()
         report = RefitReport(RefitOutcome.EARLIER_IS_BETTER)

@@ -44,6 +44,7 @@ class LoopHost(Host):
         self.names = loop.names
         self.optimizers = loop.optimizers
         self.statistics = loop.statistics
+        self.averages = loop.averages
         self.labels = LabelMeter(None if budget.is_private else loop.last_layer)
         self.refit_source = None if budget.is_private else loop.refit_source
         self.validation = None if budget.is_private else LoopValidation(loop, evaluate)

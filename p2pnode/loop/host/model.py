@@ -19,6 +19,7 @@ from p2pnode.learning.forward import call_model, evaluating, holding
 from p2pnode.learning.hooks.last_layer import LastLayer
 from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
 from p2pnode.learning.random_state import keeping_random_state
+from p2pnode.learning.refit.averages import Averages
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.batch_statistics import using_batch_statistics
@@ -50,6 +51,7 @@ class LoopModel:
     Attributes:
         unshared: The tensors that peers never receive. Copy them between two steps.
         statistics: The running statistics that members pool.
+        averages: The other tensors that they pool.
         optimizers: Sees the optimizer steps from the first `step` until `end`.
         last_layer: Sees the linear layer that the model calls last.
         refit_source: Keeps some batches, for a refit of that layer.
@@ -81,6 +83,11 @@ class LoopModel:
         self.parameters = SharedParameters(model, names, ranks)
         self.unshared = UnsharedTensors(model, names, ranks)
         self.statistics = RunningStatistics(model, buffer_names)
+        self.averages = Averages(
+            model,
+            buffer_names - self.statistics.names,
+            has_local_layers=bool(self.unshared.local_names),
+        )
         self.optimizers = OptimizerHook(model, names)
         self.last_layer = LastLayer(model, names)
         self.refit_source = LoopRefitSource(model, names, self.last_layer, self._serving)
@@ -122,6 +129,7 @@ class LoopModel:
         if not self.has_ended:
             self.last_layer.resume()
             self.refit_source.after_step()
+            self.averages.after_step()
             self._hooks = self._hooks or self.optimizers.install()
         self.parameters.masters.after_step()
         if loss is not None:

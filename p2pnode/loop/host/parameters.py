@@ -70,6 +70,12 @@ class SharedParameters:
         """Return the shared parameters themselves, not copies."""
         return self._pinned or tensors.state_of(self.model, self.names)
 
+    def _with_averages(self, state: Model) -> State:
+        """A fitted model may also have pooled averages."""
+        live = self.live()
+        others = state.keys() - live.keys()
+        return live | tensors.state_of(self.model, others) if others else live
+
     @contextmanager
     def pinned(self) -> Iterator[None]:
         """Look the parameters up only once, for a time in which the script does not run."""
@@ -148,8 +154,9 @@ class SharedParameters:
         live = self.live()
         masters = self.masters.find(live) if permanently else []
         if self._ranks is None:
+            targets = self._with_averages(state or {})
             for name, source in sources_of(state or {}).items():
-                copy_into(live[name].data, source)
+                copy_into(targets[name].data, source)
         else:
             for name, value in self._ranks.broadcast_state(state, live):
                 live[name].data.copy_(placed_like(value, live[name]))
@@ -186,7 +193,7 @@ class SharedParameters:
         The model's buffers and gradients, and the training mode of each layer, are restored too.
         """
         # Through `.data`, as in `add`.
-        live = {name: value.data for name, value in self.live().items()}
+        live = {name: value.data for name, value in self._with_averages(state).items()}
         restore = remember([*live.values(), *(value.data for value in self.model.buffers())])
         modes = [(layer, layer.training) for layer in self.model.modules()]
         gradients = [(parameter, parameter.grad) for parameter in self.model.parameters()]

@@ -206,6 +206,7 @@ class PlannedRun:
     def _arrive(self, node: NodeProcess, *, wants_refit: bool) -> MeanReturned:
         arrival = self._ask(node, StateDigest("model"))
         may_lead = self._loop.refit_source.obstacle is RefitObstacle.NONE
+        may_lead |= bool(self._loop.averages.names)
         if wants_refit and may_lead and arrival.is_open and arrival.callers > 1:
             self._waiting.for_members(node.submit(AwaitRefit()).done)
         apply_arrived(node, self._waiting)

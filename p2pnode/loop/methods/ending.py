@@ -16,7 +16,7 @@ from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.api.phases import Phase
 from p2pnode.protocols.api.refit import RefitObstacle
-from p2pnode.protocols.encoding.streamed import is_finite
+from p2pnode.protocols.encoding.streamed import StreamedModel, is_finite, sources_of
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.rounds.planned.status import MemberProgress
 from p2pnode.protocols.rounds.status import DepartureStatus
@@ -173,7 +173,7 @@ class Ending:
             reason=reason,
             run_id=run.id.hex(),
             run_name=run.name,
-            digest=weights_digest(self.weights or local),
+            digest=weights_digest(_only(local, of=self.weights or local)),
             members=contributions(members),
             is_final=is_final,
         )
@@ -203,6 +203,12 @@ class Ending:
         result = self._node.submit(call)
         deadline = time.monotonic() + self._node.save_s_max
         self._waiting.until(lambda: result.done() or time.monotonic() >= deadline)
+
+
+def _only(names: Model, *, of: Model) -> Model:
+    """Leave out the pooled averages."""
+    sources = sources_of(of)
+    return StreamedModel({name: sources[name] for name in sources if name in names})
 
 
 def _departure(progress: SwarmProgress) -> DepartureStatus:

@@ -1,22 +1,24 @@
 """End each epoch with the shared model, and warn a script that is about to ship local weights.
 
-An epoch ends when its loader is exhausted, which a `for` statement always finds out. But a loop
-that calls `next`, such as Ignite's, may take `len(loader)` batches and never ask for another. Its
-epoch ends with the last step of its last batch, if the earlier batches show which step that is; see
-`_Rhythm`.
+Whatever drives the iterator, an epoch ends at the first of these:
+
+* the last step of its last batch, if the earlier batches show which step that is; see `_Rhythm`.
+  Ignite and `zip` never ask for a batch after the last;
+* the end of its loader;
+* the moment at which the script drops the iterator, as after `islice` or `break`. An exception does
+  that too, and must not wait. So the members wait for each other only once the script goes on.
 """
 
-import dis
-import inspect
+import sys
+import threading
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
-from types import FrameType
 from typing import Any
 
 from torch.utils.data import IterableDataset
 
-from p2pnode.errors import ConfigError, ErrorCode, with_hints
+from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, with_hints
 from p2pnode.learning.hooks.unsaved import unsaved
 from p2pnode.learning.setup import shared_ids
 from p2pnode.loop.link.returning import check_epochs, check_whole_plan
@@ -64,15 +66,15 @@ class Epoch[T]:
         Yields:
             The loader's batches. After the last, the model holds the shared weights.
         """
-        self._epochs.begin()
-        length = 0 if _is_resumed_by_loop(inspect.currentframe()) else _length_of(self._loader)
+        number = self._epochs.begin()
+        length = _length_of(self._loader)
         try:
             for count, batch in enumerate(self._loader, 1):
                 if length:
                     self._epochs.begin_batch(is_last=count == length)
                 yield batch
         except GeneratorExit:
-            self._epochs.abandon()
+            self._epochs.abandon(number)
             raise
         self._epochs.end_loader()
 
@@ -111,14 +113,6 @@ class Epoch[T]:
             super().__setattr__(name, value)
         else:
             setattr(self._loader, name, value)
-
-
-def _is_resumed_by_loop(generator: FrameType | None) -> bool:
-    """Return True if `for` or `yield from` has asked for a generator's item, and not `next`."""
-    caller = None if generator is None else generator.f_back
-    if caller is None:
-        return False
-    return dis.opname[caller.f_code.co_code[caller.f_lasti]] in ("FOR_ITER", "SEND")
 
 
 def _length_of(loader: object) -> int:
@@ -165,6 +159,11 @@ class _Rhythm:
             self._after_step = self._checksums()
 
     @property
+    def has_passed_batch(self) -> bool:
+        """True if the script has taken more steps since the last batch than any batch has had."""
+        return self._steps > max(1, self._steps_max)
+
+    @property
     def has_ended_batch(self) -> bool:
         return self._steps == self._steps_max and not self._changes_model
 
@@ -181,9 +180,11 @@ class Epochs:
         self._began_at_step: int | None = None  # None between two epochs.
         self._is_abandoned = False  # From a `break` until the next epoch.
         self._rhythm = _Rhythm(self._checksums)
-        self._is_counted = False  # True if the loop may never ask for a batch after the last.
+        self._number = 0  # Of the latest epoch.
+        self._is_counted = False  # True if its length is known.
+        self._owes_wait = False  # From a dropped iterator until the script goes on.
         self._is_in_last_batch = False
-        self._has_ended_early = False  # From the last batch's last step until the loader's end.
+        self._has_ended_early = False  # Until the loader's end, or the next step.
         self._warnings: set[str] = set()
         self._hook = ExitStack()
 
@@ -198,11 +199,12 @@ class Epochs:
         self._member.on_loader(loader)
         return Epoch(loader, self)
 
-    def begin(self) -> None:
-        """Continue from the local weights."""
+    def begin(self) -> int:
+        """Continue from the local weights, and return the epoch's number."""
         member = self._member
         member.check_not_evaluating("epoch")
         member.check_not_forked("epoch")
+        self.settle()
         if self._is_unfinished:
             self._warn_once(EPOCH_UNFINISHED)
         self._is_abandoned = False
@@ -212,20 +214,23 @@ class Epochs:
         self._rhythm.forget_batch()
         self._began_at_step = member.loop.steps
         self._swap.release()
+        self._number += 1
+        return self._number
 
     def begin_batch(self, *, is_last: bool) -> None:
-        """Record that a loop that calls `next` gets a batch."""
+        """Record that the loop gets a batch of a loader with a length."""
         self._rhythm.end_batch()
         self._is_counted = True
         self._is_in_last_batch = is_last
         if is_last and self._has_trained:
             self._install_hook()
-        if self._has_ended_early:  # The loader has more batches than its length.
-            self._swap.release()
+        self.before_step()  # The loader may have more batches than its length.
 
     def before_step(self) -> None:
-        """Go on if the last batch has more steps than any before."""
+        """Go on if the epoch has not ended after all."""
         if self._has_ended_early:
+            self._has_ended_early = False
+            self._owes_wait = False
             self._swap.release()
 
     def after_step(self) -> None:
@@ -241,11 +246,9 @@ class Epochs:
     def end_loader(self) -> None:
         """Record that the loader is exhausted, and leave the shared weights in the model."""
         self._rhythm.end_batch()
-        if self._has_ended_early:  # The members wait for each other only once.
-            self._has_ended_early = False
-            self._swap.hold(wait=False)
-        else:
+        if not self._has_ended_early:
             self._end()
+        self._has_ended_early = False
 
     def _end(self) -> None:
         self._is_in_last_batch = False
@@ -270,11 +273,28 @@ class Epochs:
         if self._whole_epochs == 1 and steps and member.planned is not None:
             member.waiting.on_rank_zero(lambda: check_epochs(member.run, epoch_steps=steps), None)
 
-    def abandon(self) -> None:
-        """Note that the script has left an epoch early, and so with the local weights."""
-        if self._has_trained and self._member.has_local_weights and not self._swap.is_swapped:
-            self._is_abandoned = True
-            self._install_hook()
+    def abandon(self, number: int) -> None:
+        """Record that the script has dropped the iterator of this epoch."""
+        member = self._member
+        if number != self._number or not (self._has_trained and member.has_local_weights):
+            return
+        if self._swap.is_swapped:
+            return
+        self._install_hook()
+        # Other ranks may not get here, and the garbage collector may run on any thread.
+        is_safe = member.loop.ranks is None and threading.current_thread() is member.loop.thread
+        if is_safe and self._is_unfinished and not self._rhythm.has_passed_batch:
+            with suppress(P2PNodeError):  # The script's next call raises it again.
+                self._swap.hold(wait=False)
+                self._began_at_step = None
+                self._has_ended_early = self._owes_wait = True
+        self._is_abandoned = not self._swap.is_swapped
+
+    def settle(self) -> None:
+        """Get the same weights as the other members, if a dropped iterator has ended the epoch."""
+        if self._owes_wait and not self._member.loop.is_evaluating:
+            self._owes_wait = False
+            self._swap.hold(wait=True)
 
     @property
     def may_have_local_copies(self) -> bool:
@@ -317,12 +337,16 @@ class Epochs:
                 return
 
     def _on_state_dict(self, layer: object, prefix: str, keep_vars: bool) -> None:
-        """Warn if the script takes local weights without knowing that."""
+        """End a dropped epoch, or warn if the script takes local weights without knowing that."""
         member = self._member
-        if not member.has_local_weights or member.loop.is_evaluating or self._swap.is_swapped:
+        if not member.has_local_weights or member.loop.is_evaluating:
             return
         callers = (frame.f_code for frame, _ in traceback.walk_stack(None))
         if named_tensors.__code__ in callers:  # p2pnode itself has made the call.
+            return
+        if sys.exception() is None and threading.current_thread() is member.loop.thread:
+            self.settle()
+        if self._swap.is_swapped:
             return
         if self._is_abandoned:
             self._warn_once(EPOCH_UNFINISHED)

@@ -22,6 +22,7 @@ from p2pnode.loop.methods.swapping import WeightSwap
 from p2pnode.loop.watches.buffer_watch import BufferWatch
 from p2pnode.loop.watches.change_watch import ChangeWatch
 from p2pnode.notices import notify
+from p2pnode.protocols.api.refit import RefitObstacle
 from p2pnode.status.evaluation import EVALUATION_LABEL
 from p2pnode.storage.runs import TRAIN_AGAIN_HINT
 
@@ -56,12 +57,9 @@ class Stepper:
         self._resumed_at = time.monotonic()  # When the script last got control from `step`.
         self._changes = ChangeWatch(loop.model, loop.names, plan=member.arguments.plan)
         self._changes.after_exchange()
-        self._buffers = BufferWatch(
-            loop.model,
-            loop.buffer_names - loop.statistics.names,
-            find_changed_frozen=loop.unshared.changed_frozen,
-            copies=member.frozen_copies,
-        )
+        is_pooled = member.planned is not None and loop.ranks is None
+        is_pooled &= loop.refit_source.obstacle is not RefitObstacle.OFF
+        self._buffers = BufferWatch(loop.averages, is_pooled=is_pooled, copies=member.frozen_copies)
         self._disclosure = StatisticsDisclosure(
             is_private=member.is_private, show=notify, shows_sent=not member.arguments.is_quiet
         )

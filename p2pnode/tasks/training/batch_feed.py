@@ -13,6 +13,10 @@ class BatchError(Exception):
     """A batch cannot be learned from. The model is unchanged."""
 
 
+class NoLossError(BatchError):
+    """A batch has no finite loss, and has added nothing to the gradients."""
+
+
 class BatchFeed:
     """Yields shuffled batches, reading ahead if the task has workers."""
 

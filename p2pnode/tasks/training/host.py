@@ -1,5 +1,6 @@
 """The host that trains a `Task`, for the daemon and the simulator."""
 
+import logging
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
@@ -17,8 +18,16 @@ from p2pnode.learning.hooks.last_layer import LastLayer
 from p2pnode.learning.hooks.optimizer_hook import OptimizerHook
 from p2pnode.learning.host import Host
 from p2pnode.learning.label_meter import LabelMeter
+from p2pnode.learning.refit.averages import Averages
 from p2pnode.learning.running_statistics import RunningStatistics
-from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State, parameters_of, state_of
+from p2pnode.protocols.encoding.tensors import (
+    HALF_DTYPES,
+    Model,
+    State,
+    list_names,
+    parameters_of,
+    state_of,
+)
 from p2pnode.tasks.evaluation import model_device, trained_parameters
 from p2pnode.tasks.running_statistics import tracked_statistics
 from p2pnode.tasks.training.signals import DataSignals
@@ -26,6 +35,8 @@ from p2pnode.tasks.training.steps import Steps
 
 # A round ends early after this many, and fails if they are most of its steps.
 FAILED_STEPS_MAX = 10
+
+log = logging.getLogger(__name__)
 
 
 class TaskHost(Host):
@@ -67,6 +78,12 @@ class TaskHost(Host):
                 self._last_layer, partial(self.holding, is_shared=True), lambda: local.steps
             )
         self.statistics = RunningStatistics(local.model, buffer_names)
+        self.averages = Averages(
+            local.model,
+            set(buffer_names) - self.statistics.names,
+            has_local_layers=self.has_local_layers,
+        )
+        self._unpooled: set[str] = set()  # As reported.
         self._samples = 0
         self.local = local
         self.signals = signals
@@ -113,7 +130,7 @@ class TaskHost(Host):
             self._is_in_round = True
         last_step = self.steps + steps
         self.optimizers.begin_at(self.steps)
-        with self.optimizers.install():
+        with self.optimizers.install(), self.averages.install():
             self.local.advance(steps, age)
         if self._last_layer is not None:
             self._last_layer.resume()
@@ -162,6 +179,11 @@ class TaskHost(Host):
             return self._round_loss
         self._is_in_round = False
         self._failed_steps = 0
+        if self.averages.is_settled and (names := self.averages.unpooled - self._unpooled):
+            self._unpooled |= names
+            log.warning(
+                "these tensors change during training, but are not shared: %s", list_names(names)
+            )
         loss = self.local.end_round()
         self._round_loss = loss if math.isfinite(loss) else 0.0
         return loss

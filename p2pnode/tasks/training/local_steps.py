@@ -4,8 +4,8 @@ A step is that of an ordinary training loop: backward pass, clipping, then `opti
 all its hooks. Training from a checkpoint continues as if it had never stopped, bit for bit on a
 CPU. If the optimizer's state cannot be restored completely, it is reset and a warning is added.
 
-Occasional faults in the data do not stop training. A batch that fails or has no finite loss is
-skipped, and the faulty sample is excluded from then on.
+Occasional faults in the data do not stop training. A batch that fails is skipped, and the next one
+replaces a batch without a finite loss. The faulty sample is excluded from then on.
 
 On a GPU, a step waits for the device once, just before `optimizer.step()`. Only if it then finds a
 fault does it repeat its batches with a check after each pass, as a CPU always does. An index that
@@ -39,7 +39,7 @@ from p2pnode.tasks.running_statistics import (
 )
 from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.tasks.task import Task
-from p2pnode.tasks.training.batch_feed import BatchError, BatchFeed
+from p2pnode.tasks.training.batch_feed import BatchError, BatchFeed, NoLossError
 from p2pnode.tasks.training.optimizers import (
     copy_rate,
     have_same_structure,
@@ -50,6 +50,7 @@ from p2pnode.user_code.errors import failure_location
 
 LEFT_OUT_MAX = 1000  # More excluded samples point to a fault in the task, not in the data.
 SEARCHES_MAX = 20  # Batches that are searched for a faulty sample.
+REPLACED_SAMPLES_MAX = 32  # If more in a row have no loss, the model is at fault.
 # A newcomer has missed the schedule's warm-up, and Adam's first steps move every parameter by the
 # whole learning rate. See docs/design/learning.md.
 NEWCOMER_WARMUP_STEPS = 20
@@ -254,7 +255,7 @@ class LocalSteps:
             if (total := self._try_with_one_wait(batch for _, batch in batches)) is not None:
                 return total
             self.optimizer.zero_grad()
-        total = sum(self._backward(indices, batch) for indices, batch in batches)
+        total = sum(self._backward_or_replace(indices, batch) for indices, batch in batches)
         self._finish_gradients()
         return total
 
@@ -302,6 +303,18 @@ class LocalSteps:
             nn.utils.clip_grads_with_norm_(parameters, self.task.clip_norm, norm)
         return norm
 
+    def _backward_or_replace(self, indices: Sequence[int], batch: Batch) -> float:
+        """A sample whose labels are all masked has no loss, and may be a whole batch."""
+        replacements = REPLACED_SAMPLES_MAX // len(indices)
+        for _ in range(replacements):
+            try:
+                return self._backward(indices, batch)
+            except NoLossError as error:
+                self._failed_batches += 1
+                self._last_failure = str(error)
+            indices, batch = self.feed.next()
+        return self._backward(indices, batch)
+
     def _backward(self, indices: Sequence[int], batch: Batch) -> float:
         """Add the gradient of one batch, and return its loss. Raises BatchError."""
         try:
@@ -318,7 +331,7 @@ class LocalSteps:
         # If the faulty samples were found, learn from the rest of the batch.
         if 0 < len(kept) < len(indices):
             return self._backward(kept, self.samples.take(kept))
-        raise BatchError(f"the loss is {value}")
+        raise NoLossError(f"the loss is {value}")
 
     def _exclude_faulty_samples(self, indices: Sequence[int]) -> None:
         """Exclude the samples whose own loss is not finite.

@@ -1,6 +1,7 @@
 """An epoch ends with the shared model, and a script that would ship local weights is told."""
 
 import copy
+import io
 import math
 import pickle
 from collections.abc import Callable, Iterable
@@ -147,9 +148,9 @@ def test_an_epoch_looks_like_its_loader_and_does_not_wait_in_an_open_ended_run(
     assert ann.swarm.steps == 2 * len(loader) + 2
     assert EPOCH_UNFINISHED not in capsys.readouterr().err
 
-    for _ in range(3):
-        train_on(ann, islice(epoch, 2))  # Like a `break`.
-    assert capsys.readouterr().err.count(EPOCH_UNFINISHED) == 1
+    train_on(ann, islice(epoch, 2))  # Like a `break`, after which a script may step on.
+    train_on(ann, islice(loader, 2))
+    assert EPOCH_UNFINISHED not in capsys.readouterr().err
     at_once(ann.swarm.close, bob.swarm.close)
 
 
@@ -370,25 +371,19 @@ class Normalization(nn.Module):
         return nn.functional.batch_norm(inputs, *statistics, training=self.training)
 
 
-def test_frozen_parameters_that_change_are_named_and_can_be_pooled(
-    ann: Site, bob: Site, capsys: Captured
-) -> None:
+def test_frozen_parameters_that_change_are_pooled(ann: Site, bob: Site, capsys: Captured) -> None:
     def script(site: Site) -> str:
         model = nn.Sequential(Normalization(), nn.Linear(4, 2))
-        statistics = {name: value for name, value in model.named_parameters() if "moving_" in name}
         join_for_epochs(site, model)
         with site.swarm as swarm:
             for _ in range(EPOCHS):
                 train_on(site, swarm.epoch(loader_of(site)))
-                for name, value in swarm.mean(statistics).items():
-                    statistics[name].data.copy_(value)
         return digest_of(model)
 
     first, second = at_once(partial(script, ann), partial(script, bob))
     assert first == second
     one_outcome(ann, bob)
-    lines = capsys.readouterr().err.splitlines()
-    assert sum("warning" in line and "0.moving_variance" in line for line in lines) == 2
+    assert "moving_variance" not in capsys.readouterr().err
 
 
 def counted(site: Site, epoch: Iterable[Any]) -> Iterable[Any]:
@@ -423,6 +418,66 @@ def test_an_epoch_ends_with_its_last_step(
     assert "local weights" not in capsys.readouterr().err
 
 
+def read_ahead(batches):
+    iterator = iter(batches)
+    current = next(iterator)
+    for following in iterator:
+        yield current
+        current = following
+    yield current
+
+
+DRIVERS = {
+    "zip, second": lambda epoch, loader: (b for _, b in zip(loader, epoch(loader), strict=False)),
+    "zip, first": lambda epoch, loader: (b for b, _ in zip(epoch(loader), loader, strict=False)),
+    "zip, no length": lambda epoch, loader: (
+        b for _, b in zip(loader, epoch(iter(list(loader))), strict=False)
+    ),
+    "enumerate": lambda epoch, loader: (b for _, b in enumerate(epoch(loader))),
+    "islice": lambda epoch, loader: islice(epoch(loader), len(loader)),
+    "islice, shorter": lambda epoch, loader: islice(epoch([*loader, *loader]), len(loader)),
+    "tqdm": lambda epoch, loader: pytest.importorskip("tqdm").tqdm(
+        epoch(loader), file=io.StringIO()
+    ),
+    "prefetcher": lambda epoch, loader: epoch(read_ahead(loader)),
+}
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_all_members_save_the_same_however_the_epoch_is_driven(ann, bob, driver, capsys):
+    def script(site):
+        join_for_epochs(site)
+        digests = []
+        with site.swarm as swarm:
+            for _ in range(EPOCHS):
+                train_on(site, DRIVERS[driver](swarm.epoch, loader_of(site)))
+                digests.append(digest_of(swarm.model))
+        return digests
+
+    first, second = at_once(partial(script, ann), partial(script, bob))
+    assert first == second
+    assert len(set(first)) == EPOCHS
+    assert "local weights" not in capsys.readouterr().err
+
+
+def test_a_prefetcher_around_the_epoch_is_refused(ann):
+    ann.join(math.inf)
+    with raises(ErrorCode.MISPLACED_CALL, "step"), ann.swarm as swarm:
+        train_on(ann, read_ahead(swarm.epoch(loader_of(ann))))
+
+
+def test_an_exception_in_an_epoch_waits_for_nobody(ann, bob):
+    meet({ann: 1000, bob: 1000})
+
+    def fail_after_two(batches):
+        yield from islice(batches, 2)
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt), ann.swarm:
+        train_on(ann, fail_after_two(ann.swarm.epoch(loader_of(ann))))
+    bob.swarm.suspend()
+
+
 @pytest.mark.parametrize("period", [1, 4])
 def test_a_loop_may_call_its_optimizer_after_the_swarm(ann: Site, bob: Site, period: int) -> None:
     def script(site: Site) -> str:
@@ -441,13 +496,13 @@ def test_a_loop_may_call_its_optimizer_after_the_swarm(ann: Site, bob: Site, per
     assert len(set(at_once(partial(script, ann), partial(script, bob)))) == 1
 
 
-def test_a_mean_in_the_last_batch_comes_before_the_end_of_the_epoch(ann: Site, bob: Site) -> None:
+def test_a_mean_in_the_last_batch_is_matched(ann: Site, bob: Site) -> None:
     def script(site: Site) -> list[float]:
         loader = loader_of(ann)
         site.join(2 * len(loader), min_members=2)
         means = []
         with site.swarm as swarm:
-            for batches in (islice(loader, len(loader)) if site is bob else loader, loader):
+            for batches in (islice(loader, len(loader)), loader):
                 for batch in swarm.epoch(batches):
                     train_on(site, [batch])
                     if swarm.steps % len(loader) == 0:
