@@ -11,24 +11,16 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from p2pnode.errors import with_hints
 from p2pnode.integrations.callback import LoopCallback, TrainerClipping
 from p2pnode.integrations.schedule import Schedule
 from p2pnode.loop.arguments import count_samples
 from p2pnode.loop.gradients import refuse
-from p2pnode.notices import notify
 
 try:
     from lightning.pytorch import Callback, LightningModule, Trainer, callbacks
 except ImportError:  # The same library under its other name.
     from pytorch_lightning import Callback, LightningModule, Trainer, callbacks
 
-LOCAL_AVERAGE = with_hints(
-    "warning: {name} averages this member's local weights after its steps, so members save "
-    "different models",
-    "let its should_update() return `epoch_idx is not None`, which averages the shared model "
-    "after each epoch",
-)
 SCHEDULE_HINTS = (
     "use the same max_epochs at all sites, and no max_steps or val_check_interval",
     "use the same max_steps and val_check_interval at all sites, with check_val_every_n_epoch=None",
@@ -71,6 +63,7 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         self._steps = trainer.global_step
         estimate = trainer.estimated_stepping_batches
         steps = estimate if 0 < estimate < math.inf else 0
+        _refuse_local_averages(trainer, steps)
         # Unlike `global_step`, this counts a batch once, however many optimizers it has.
         batches = trainer.fit_loop.epoch_loop._batches_that_stepped
         with _thawing(trainer, pl_module):
@@ -90,7 +83,6 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
             schedule = Schedule(epochs=_count_epochs(trainer, steps))
         setting = "val_check_interval" if schedule.evaluations else "max_steps"
         self._check_same_schedule(schedule, setting=setting, hints=SCHEDULE_HINTS)
-        _warn_of_local_averages(trainer, steps)
         if self._shares_gradients:
             _clipping_of(trainer).take_over()
 
@@ -279,12 +271,19 @@ def _step_schedule(trainer: Trainer, steps: int) -> Schedule:
     )
 
 
-def _warn_of_local_averages(trainer: Trainer, steps: int) -> None:
+def _refuse_local_averages(trainer: Trainer, steps: int) -> None:
     for callback in trainer.callbacks:
-        if not (isinstance(callback, callbacks.WeightAveraging) and trainer.is_global_zero):
+        if not isinstance(callback, callbacks.WeightAveraging):
             continue
         if any(callback.should_update(step_idx=step) for step in range(steps or 1)):
-            notify(LOCAL_AVERAGE.format(name=type(callback).__name__))
+            raise ConfigError(
+                f"{type(callback).__name__} averages this member's local weights after its steps, "
+                "so each site would save another model, and a worse one",
+                "let its should_update() return `epoch_idx is not None`, which averages the shared "
+                "model after each epoch",
+                code=ErrorCode.UNSUPPORTED_MODEL,
+                subject="AveragedModel",
+            )
 
 
 def _reopen_epoch(trainer: Trainer) -> None:

@@ -38,7 +38,9 @@ def check_model(model: nn.Module, *, code: ErrorCode) -> None:
 
 def check_optimizer(optimizer: Optimizer) -> None:
     """Raise `ConfigError` for a Schedule-Free optimizer (Defazio et al. 2024, arXiv 2405.15682)."""
-    if any("train_mode" in group for group in optimizer.param_groups):
+    # `ScheduleFreeWrapper` is no optimizer, but its first step adds the others to the one inside.
+    marks = ({"train_mode"}, {"lr_max", "weight_sum"})
+    if any(keys <= group.keys() for keys in marks for group in optimizer.param_groups):
         raise ConfigError(
             f"the optimizer {type(optimizer).__name__} is schedule-free: it computes the model to "
             "evaluate from its own copy of the weights, which lacks the peers' updates",

@@ -218,6 +218,7 @@ class LabelCheck(Enum):
     OFF = auto()
     ON = auto()
     OUTVOTED = auto()  # It drops its rounds.
+    DISPUTED = auto()  # Its conflict lasts, and no dropped rounds resolve it.
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,9 @@ the same result.
 An outvoted member drops its own rounds, until the conflict ends or a person accepts. Nobody ignores
 another's updates, so all still hold one model. A wrong majority, or two liars, can outvote an
 honest member.
+
+Without a majority, or with shared gradients, dropping rounds is no remedy. A conflict that shows in
+two windows in a row is then *disputed*, and a script stops.
 """
 
 import math
@@ -100,6 +103,7 @@ class LabelMode(RecordStore[LabelRecord]):
         self._compared: list[LabelRecord] = []
         self._conflicts: dict[Pair, list[Mismatch]] = {}
         self._outvoted: set[PeerId] = set()
+        self._disputed_since = math.inf  # A window.
         self._state_check()
 
     def on_event(self, event: Event, turn: Turn) -> None:
@@ -110,7 +114,7 @@ class LabelMode(RecordStore[LabelRecord]):
                 if means is not None and self._summarizes:
                     self._publish(means, turn.now)
             case AcceptChange():
-                self._is_accepted |= self._me in self._outvoted
+                self._is_accepted |= self._me in self._outvoted or self._disputed_since < math.inf
         self._state_check()
 
     def _publish(self, means: ClassMeans, now: float) -> None:
@@ -143,7 +147,14 @@ class LabelMode(RecordStore[LabelRecord]):
 
     def _state_check(self) -> None:
         check = LabelCheck.ON if self._summarizes else LabelCheck.OFF
+        if self._is_disputed:
+            check = LabelCheck.DISPUTED
         self._model.label_check = LabelCheck.OUTVOTED if self._must_drop else check
+
+    @property
+    def _is_disputed(self) -> bool:
+        first = max(self._disputed_since, self._first_window)
+        return not self._is_accepted and any(each.window > first for each in self._compared)
 
     @property
     def _must_drop(self) -> bool:
@@ -195,6 +206,11 @@ class LabelMode(RecordStore[LabelRecord]):
             for peer in find_outvoted(opponents)
             if len(records) >= members or 2 * len(opponents[peer]) > members
         }
+        is_disputed = any(other not in self._outvoted for other in opponents.get(self._me, ()))
+        if is_disputed and len(records) >= members:
+            self._disputed_since = min(self._disputed_since, records[0].window)
+        else:
+            self._disputed_since = math.inf
 
     def status(self) -> LabelStatus:
         """Return the conflicts."""

@@ -14,7 +14,7 @@ from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.simulation import run
+from p2pnode.simulations.simulation import Simulation, run
 from tests.fuzzer.chaos import build_with_chaos
 from tests.fuzzer.checked import CheckedSimulation
 
@@ -204,8 +204,10 @@ def test_a_fleet_with_a_short_privacy_budget_publishes_every_update(steps, is_ag
         hidden=(8,),
         private=Private(epsilon=8, steps=steps),
         limits={"aggregation_members_min": 4},
-        seconds=16.0,
-        step_s=0.25,
+        step_s=0.1,
         evaluate_s=1e6,
     )
-    assert bool(run(scenario).ledger.aggregated) == is_aggregated
+    simulation = Simulation(scenario)
+    simulation.world.run(5.0)
+    aggregation = simulation.nodes[0].core.status(5.0).of(LedgerStatus).aggregation
+    assert (aggregation is not None) == is_aggregated

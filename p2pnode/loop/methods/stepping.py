@@ -19,9 +19,11 @@ from p2pnode.loop.methods.evaluation import LocalEvaluation
 from p2pnode.loop.methods.lifecycle import Lifecycle
 from p2pnode.loop.methods.mean_values import MeanValues, check_weight
 from p2pnode.loop.methods.swapping import WeightSwap
+from p2pnode.loop.watches.average_watch import AverageWatch
 from p2pnode.loop.watches.buffer_watch import BufferWatch
 from p2pnode.loop.watches.change_watch import ChangeWatch
 from p2pnode.notices import notify
+from p2pnode.protocols.api.jobs import LabelCheck
 from p2pnode.protocols.api.refit import RefitObstacle
 from p2pnode.status.evaluation import EVALUATION_LABEL
 from p2pnode.storage.runs import TRAIN_AGAIN_HINT
@@ -57,6 +59,7 @@ class Stepper:
         self._resumed_at = time.monotonic()  # When the script last got control from `step`.
         self._changes = ChangeWatch(loop.model, loop.names, plan=member.arguments.plan)
         self._changes.after_exchange()
+        self._averages = AverageWatch(loop.model)
         is_pooled = member.planned is not None and loop.ranks is None
         is_pooled &= loop.refit_source.obstacle is not RefitObstacle.OFF
         self._buffers = BufferWatch(loop.averages, is_pooled=is_pooled, copies=member.frozen_copies)
@@ -110,6 +113,7 @@ class Stepper:
             member.session.exchange.record_step(time.monotonic() - self._resumed_at)
             self._buffers.on_step()
             self._changes.before_exchange()
+            self._check_with_others()
 
         loop.step(loss)
         is_meeting = loop.steps % loop.sync_interval == 0 or loop.steps == member.arguments.plan
@@ -173,6 +177,22 @@ class Stepper:
             member.waiting.for_members(lambda: exchange.work() is not None or not must_wait())
             return _Next.EXCHANGE
         return _Next.STOP if node.pace.has_run_ended and node.is_running else _Next.STEP
+
+    def _check_with_others(self) -> None:
+        """Raise `ConfigError` for mistakes that spoil a planned run with partners."""
+        node = self._member.node
+        if node is None or node.pace.members < 2:
+            return
+        self._averages.on_step(shared_loads=self._swap.loads)
+        if node.terms.label_check is LabelCheck.DISPUTED:
+            raise ConfigError(
+                "this member's labels contradict another's, so the shared model would be worse "
+                "than each site's own",
+                "compare the classes in the warning `labels-differ`, and correct them at one site",
+                'if they really differ, pass config={"sparse.check_labels": False}',
+                code=ErrorCode.SETUP_MISMATCH,
+                subject="labels",
+            )
 
     def mean[T](self, value: T, weight: float, *, caller: str) -> T:
         """See `Swarm.mean`. Only the calls of the same `caller` match."""

@@ -31,10 +31,12 @@ class WeightSwap:
 
     Attributes:
         is_used: Whether the script has ever asked for the shared weights, or has a callback.
+        loads: How often it has got them.
     """
 
     def __init__(self, member: Member) -> None:
         self.is_used = False
+        self.loads = 0
         self._member = member
         self._loop = member.loop
         self._hold: _Hold | None = None
@@ -147,6 +149,7 @@ class WeightSwap:
         member = self._member
         loop = self._loop
         self.is_used = True
+        self.loads += 1
         loop.last_layer.pause()  # The script may trace or export its model now.
         loop.refit_source.pause()
         if not member.has_local_weights:

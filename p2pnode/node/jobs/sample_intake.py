@@ -15,12 +15,12 @@ from pathlib import Path
 from p2pnode.errors import P2PNodeError
 from p2pnode.ipc.errors import log_level_for
 from p2pnode.ipc.messages import EvaluateModel, ReadSamples, Ready
+from p2pnode.node.jobs.isolation import Isolation
 from p2pnode.node.jobs.job_queue import JobQueue
 from p2pnode.node.persistence.sample_writer import SampleWriter
 from p2pnode.node.scheduling import next_due_time
 from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.protocols.resting.bursts import BurstSchedule, Reading
-from p2pnode.protocols.resting.isolation import Isolation
 from p2pnode.status.node import TrainerState
 from p2pnode.storage.directory import SAMPLES_FILE
 

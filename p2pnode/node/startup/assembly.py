@@ -37,6 +37,7 @@ from p2pnode.network.transport import RunOffer, Transport
 from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.control import Handler, control_server
 from p2pnode.node.driver import CoreDriver
+from p2pnode.node.jobs.isolation import is_cut_off
 from p2pnode.node.jobs.job_queue import JobQueue
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
 from p2pnode.node.jobs.plateau_watch import PlateauWatch, may_be_satisfied
@@ -75,7 +76,6 @@ from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.modes import LEARNING_MODES
-from p2pnode.protocols.resting.isolation import is_cut_off
 from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.wire.entries import SavedLedger
 from p2pnode.protocols.wire.identity import Identity, peer_text

@@ -267,13 +267,9 @@ def test_lightning_members_ship_one_file_without_a_warning(
 
 
 @pytest.mark.third_party
-def test_an_average_of_local_steps_is_reported(lab: InlineLab, capsys: Captured) -> None:
-    from p2pnode.integrations.lightning import LOCAL_AVERAGE
-
-    ann, bob = run_both(partial(fit_without_a_monitor, variant="average of steps"), lab)
-    assert ann["file"] != bob["file"]
-    headline = LOCAL_AVERAGE.format(name="WeightAveraging").splitlines()[0]
-    assert warnings_in(capsys) == [f"p2pnode: {headline}"] * 2
+def test_an_average_of_local_steps_is_refused(ann: Site) -> None:
+    with raises(ErrorCode.UNSUPPORTED_MODEL, "AveragedModel"):
+        fit_without_a_monitor(ann.directory, variant="average of steps")
 
 
 @pytest.mark.third_party

@@ -358,6 +358,27 @@ def test_a_schedule_free_optimizer_is_refused_at_its_first_step(ann: Site) -> No
         optimizer.step()
 
 
+def test_a_wrapped_schedule_free_optimizer_is_refused_at_its_second_step(ann: Site) -> None:
+    ann.join()
+    optimizer = ann.make_optimizer()
+    take_step(ann.swarm, optimizer, ann.batch_loss())
+    optimizer.param_groups[0] |= {"k": 1, "lr_max": 0.1, "weight_sum": 0.01}
+    with raises(ErrorCode.UNSUPPORTED_MODEL, "optimizer"), ann.swarm:
+        take_step(ann.swarm, optimizer, ann.batch_loss())
+
+
+def test_an_average_of_local_weights_is_refused(ann: Site, bob: Site) -> None:
+    def script(site: Site) -> None:
+        site.join(200, min_members=2)
+        average = AveragedModel(site.swarm.model)
+        with raises(ErrorCode.UNSUPPORTED_MODEL, "AveragedModel"), site.swarm:
+            for _ in range(40):
+                site.train(1)
+                average.update_parameters(site.swarm.model)
+
+    at_once(partial(script, ann), partial(script, bob))
+
+
 class Normalization(nn.Module):
     """Keeps its statistics in frozen parameters, as Keras does."""
 

@@ -85,16 +85,24 @@ def test_a_person_can_accept_outvoted_labels(tmp_path: Path) -> None:
     at_once(*(site.finish for site in sites))
 
 
-@pytest.mark.parametrize("is_pair", [True, False], ids=["pair", "shared gradients"])
-def test_a_pair_and_members_that_share_gradients_are_only_warned(
-    tmp_path: Path, is_pair: bool
-) -> None:
-    sites = sites_in(tmp_path, Flipped) if is_pair else sites_in(tmp_path, Site, Flipped)
-    meet(dict.fromkeys(sites, PLAN), share_gradients=not is_pair, samples=len(INPUTS))
-    for status in train_all(sites, PLAN // 2):
-        assert len(label_alerts(status)) == 1
-        assert not status.strides.dropped_rounds
-    at_once(*(site.finish for site in sites))
+def stop_at_the_conflict(site: Site) -> None:
+    with raises(ErrorCode.SETUP_MISMATCH, "labels"), site.swarm:
+        site.train(PLAN // 2)
+
+
+def test_a_pair_with_conflicting_labels_stops(tmp_path: Path, capfd: Captured) -> None:
+    sites = sites_in(tmp_path, Flipped)
+    meet(dict.fromkeys(sites, PLAN))
+    at_once(*(partial(stop_at_the_conflict, site) for site in sites))
+    assert AlertCode.LABELS_DIFFER in capfd.readouterr().err
+
+
+def test_an_outvoted_member_that_shares_gradients_stops(tmp_path: Path) -> None:
+    ann, bob, cat = sites_in(tmp_path, Site, Flipped)
+    options = {"share_gradients": True, "samples": len(INPUTS), "patience_s": 1, "min_members": 2}
+    meet(dict.fromkeys((ann, bob, cat), PLAN), **options)
+    at_once(ann.finish, bob.finish, partial(stop_at_the_conflict, cat))
+    assert ann.loss < LOSS_MAX
 
 
 class Regression(Site):
