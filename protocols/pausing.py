@@ -67,8 +67,7 @@ class PausableMode(LearningMode):
     def _within_plan(self, effect: Effect) -> Effect:
         if not isinstance(effect, TrainModel):
             return effect
-        left = self._steps_left
-        return replace(effect, steps=int(min(effect.steps, left)), steps_max=left)
+        return replace(effect, steps=int(min(effect.steps, self._steps_left)))
 
     @property
     def deadline(self) -> float:

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.integrations.callback import LoopCallback, TrainerClipping
 from p2pnode.integrations.schedule import Schedule
 from p2pnode.loop.arguments import count_samples

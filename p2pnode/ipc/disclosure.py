@@ -27,7 +27,12 @@ def disclosed_round[Round: (ModelTrained, StepsTaken)](result: Round, *, is_priv
     if isinstance(result, StepsTaken):
         # Verdicts and statistics rest on local data. Strides follow from the noisy steps alone.
         result = replace(
-            result, verdict=None, statistics=b"", class_means=None, refit_obstacle=None
+            result,
+            verdict=None,
+            statistics=b"",
+            class_means=None,
+            refit_obstacle=None,
+            has_averages=False,
         )
     samples = disclosed_samples(result.samples, is_private=True)
     return replace(result, loss=loss, samples=samples, trouble="")

@@ -54,7 +54,7 @@ class Notation:
         return self.decimal if kind is DecimalMark else self.dates
 
 
-def _choose[Kind: Convention](kind: type[Kind], value: str | None) -> Kind | None:
+def _choose[Kind: (DecimalMark, DateOrder)](kind: type[Kind], value: str | None) -> Kind | None:
     try:
         return None if value is None else kind(value)
     except ValueError:

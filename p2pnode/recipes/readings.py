@@ -55,8 +55,7 @@ class Readings:
     @cached_property
     def is_readable(self) -> Mask:
         """The cells that have any reading."""
-        result: Mask = ~np.isnan(list(self.values.values())).all(axis=0)
-        return result
+        return np.asarray(~np.isnan(np.stack([*self.values.values()])).all(axis=0))
 
     @cached_property
     def fitting(self) -> list[Convention]:

@@ -100,7 +100,8 @@ class Table:
     def categories(self, column: str) -> NDArray[np.object_]:
         """Return a column's cells with single spaces. See `spellings` for how they compare."""
         rows, distinct = self.text(column).factorize()
-        return np.array([" ".join(value.split()) for value in distinct], dtype=object)[rows]
+        names = np.array([" ".join(value.split()) for value in distinct], dtype=object)
+        return np.asarray(names[rows])
 
     def non_numbers(self, column: str) -> Mask:
         """Return a mask of the cells that are neither numbers nor missing."""
@@ -166,9 +167,9 @@ class Table:
         return {column.lower(): column for column in self.columns}
 
     @cached_property
-    def _rows(self) -> Any:
+    def _rows(self) -> NDArray[np.intp]:
         """The positions of these rows in the whole table."""
-        return (self._whole or self).cells.index.get_indexer(self.cells.index)
+        return np.asarray((self._whole or self).cells.index.get_indexer(self.cells.index))
 
     @cached_property
     def _readings(self) -> dict[tuple[str | None, type[Convention]], Readings]:

@@ -40,13 +40,13 @@ def find_total_rows(table: Table) -> Mask:
     own = np.diff(sums, axis=0, prepend=0)
     is_candidate = is_named | (table.cells.iloc[:, 0] == "").to_numpy(bool)
     is_candidate[-1] = True
-    is_total[0] = _adds_up(numbers[0], sums[-1:] - own[0], is_named=is_named[0])
+    is_total[0] = _adds_up(numbers[0], sums[-1:] - own[0], is_named=bool(is_named[0]))
     skipped = own[0] * is_total[0]
     starts = [np.zeros_like(skipped)]  # The sums of the examples above each total.
     for row in np.flatnonzero(is_candidate & ~is_total):
         above = sums[row] - own[row] - skipped
         blocks = above - np.array([starts[0], *starts[-LEVELS_MAX:]])
-        if _adds_up(numbers[row], blocks, is_named=is_named[row]):
+        if _adds_up(numbers[row], blocks, is_named=bool(is_named[row])):
             is_total[row] = True
             skipped = skipped + own[row]
             starts.append(above)

@@ -16,6 +16,7 @@ FINGERPRINTS = {
     5: "1fec28ef962c5e34",
     6: "edb3ad29887dc5c7",
     7: "b9a1caf0fa6b45ea",
+    8: "aebbab63fdc510ca",
 }
 
 # Other tests compare these files with the code.

@@ -140,7 +140,7 @@ class Averages(StepHook):
 
     def add_to(self, layer: FittedLayer, averages: State) -> FittedLayer:
         """Append the values, and a flag for each tensor that could be an average."""
-        flags = [name in averages for name in self._candidates]
+        flags = np.array([name in averages for name in self._candidates], np.float32)
         parts = [*(averages[name].numpy() for name in sorted(averages)), flags]
         values = layer.values + np.concatenate(parts, axis=None, dtype="<f4").tobytes()
         if len(values) > 4 * LAYER_VALUES_MAX:

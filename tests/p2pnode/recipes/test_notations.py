@@ -26,7 +26,7 @@ from p2pnode.recipes.files import read_frame, read_table
 from p2pnode.recipes.notation import Notation
 from p2pnode.recipes.spellings import index_of, patterns
 from p2pnode.recipes.total_rows import find_total_rows
-from tests.p2pnode.recipes.test_tables import agree, patients, tables, train, written
+from tests.p2pnode.recipes.sites import agree, patients, tables, train, written
 from tests.support.errors import raises
 
 pytestmark = pytest.mark.slow  # CI installs the extra only after the default suite.

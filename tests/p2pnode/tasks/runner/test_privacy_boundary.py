@@ -174,6 +174,7 @@ def test_disclosure_knows_every_field_of_a_round() -> None:
     """Before extending this set, filter the new field in `disclosed_round` if it needs that."""
     names = {field.name for kind in (ModelTrained, StepsTaken) for field in fields(kind)}
     filtered = {"loss", "samples", "trouble", "statistics", "class_means", "refit_obstacle"}
+    filtered |= {"has_averages"}
     update = {"digest", "size", "leaves", "first", "codes", "steps", "spent"}
     update |= {"verdict"}  # A private node's scorer uses no data.
     update |= {"strides"}  # They follow from noisy steps, and from the peers' headers.
@@ -182,5 +183,6 @@ def test_disclosure_knows_every_field_of_a_round() -> None:
     update |= {"is_partial", "is_waiting", "is_last"}  # They follow from the terms and noisy steps.
     update |= {"poll", "has_new_variate"}  # They follow from the terms and noisy steps.
     update |= {"prefers_kept"}  # Without validation data, it follows from the terms and the drift.
+    update |= {"may_compare"}  # It is False without validation data.
     update |= {"published_steps"}  # Its updates state them.
     assert names == filtered | update | {"seconds", "learning_s", "write_error"}
