@@ -318,6 +318,8 @@ class Refit:
         is_outdated = fit.is_leader and not fit.poll.is_training and fit.poll.model != self._model
         is_late = turn.now >= fit.began_at + OWN_WAIT_S and not fit.exchange
         lacks_own = is_late and fit.awaits_own and self._asked is None
+        if is_outdated:
+            self._occasions.on_outdated()
         if is_outdated or self.results.is_final or (lacks_own and fit.is_leader):
             self._tree.give_up(turn)
         elif lacks_own:

@@ -23,6 +23,10 @@ from p2pnode.protocols.refit.subject import Subject
 
 END_S = 0.1  # The members' last updates may still be on their way.
 REST_S = 1.0
+# A paused member can't tell a rest from the gap between two updates. So it waits this many times as
+# long after each refit that an update has made void.
+REST_GROWTH = 4.0
+REST_S_MAX = 256.0
 # The rounds between two refits, which are a fraction of the run so far, within these limits.
 AGE_FRACTION = 1 / 4
 ROUNDS_MIN = 8
@@ -74,6 +78,7 @@ class Occasions:
         self._changed_at = context.now
         self._fitted_entries = subject.entries
         self._refit_entries = subject.entries  # Like the former, but without comparisons.
+        self._rest_s = REST_S
         self._misses = 0
         self._position = 0.0  # This member's fraction of its plan.
         self._fitted_position = 0.0
@@ -91,6 +96,7 @@ class Occasions:
 
     def on_trained(self, steps: int) -> None:
         """Record this member's number of steps."""
+        self._rest_s = REST_S
         if plan := self._rounds.pace.plan:
             self._position = max(self._position, steps / plan)
 
@@ -100,6 +106,10 @@ class Occasions:
         self._draw = int.from_bytes(digest[:4]) / (1 << 32)
         self._fitted_entries = self._subject.entries
         self._fitted_position = self._position
+
+    def on_outdated(self) -> None:
+        """Record that the model has changed during this member's refit of it."""
+        self._rest_s = min(REST_S_MAX, REST_GROWTH * self._rest_s)
 
     def on_refit_ended(self, *, is_useful: bool) -> None:
         """Record the result of a refit."""
@@ -129,7 +139,7 @@ class Occasions:
         new_rounds = (self._subject.entries - self._refit_entries) / self.round_entries
         if self._misses and 0 < new_rounds < ROUNDS_MIN << self._misses:
             return math.inf  # Otherwise each brief waking would cost another futile refit.
-        return self._changed_at + REST_S * (1 + self._wait)
+        return self._changed_at + self._rest_s * (1 + self._wait)
 
     @property
     def is_interval_over(self) -> bool:

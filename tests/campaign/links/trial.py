@@ -63,6 +63,7 @@ class Trial:
         self._paused: set[int] = set()
         self._work_s = 0  # The members' training times, except for the laptop's time alone.
         self._joint_work_s = 0  # The part of it in which a member with all classes has trained.
+        self._received = 0
         self._failures: dict[Check, str] = {}
         for number, rate in enumerate(plan.links):
             if rate < math.inf:
@@ -139,6 +140,7 @@ class Trial:
         if in_step_s < IN_STEP_MIN * WATCH_S:
             self._failures[Check.IN_STEP] = f"for {in_step_s} of {WATCH_S} s"
 
+        self._received = swarm.received.total()  # The reference has no refit at rest either.
         swarm.pause(*self._numbers)
         swarm.run(IN_STEP_UPDATES * ROUND_S)  # The last updates are still on their way.
         update_s = self.plan.download_s * swarm.code.update_bytes / swarm.checkpoint_bytes
@@ -185,7 +187,7 @@ class Trial:
         checkpoints = sum(map(self._allowed_checkpoints, self._numbers))
         expected = reference_of(self.plan.workload).after(self._work_s).received
         expected += checkpoints * self.swarm.checkpoint_bytes
-        factor = self.swarm.received.total() / expected
+        factor = self._received / expected
         if factor > BYTES_FACTOR_MAX:
             self._failures[Check.BYTES] = f"{factor:.2f} times as many as expected"
         return factor

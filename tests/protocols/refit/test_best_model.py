@@ -12,9 +12,11 @@ from p2pnode.learning.refit.comparison import Comparison, Quality, is_earlier_be
 from p2pnode.learning.refit.solver import Quorum
 from p2pnode.learning.score import Score
 from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.api.jobs import MeasureLayer
 from p2pnode.protocols.api.refit import RefitOutcome
 from p2pnode.protocols.refit.sums import Sums
 from tests.protocols.refit.swarms import served
+from tests.support import members
 from tests.support.members import learning_swarm
 
 FEATURES = 16
@@ -82,6 +84,26 @@ def test_the_kept_model_gives_way_once_the_data_have_changed():
     inputs, targets = draw(2000, 99, is_classifier=False)
     before, _ = losses(swarm[0], (inputs, targets + 1.5))
     swarm.run_until(lambda: losses(swarm[0], (inputs, targets + 1.5))[0] < 0.8 * before, 30)
+
+
+@pytest.mark.slow
+def test_a_paused_member_does_not_take_each_gap_between_updates_for_a_rest(monkeypatch):
+    monkeypatch.setattr(members, "CYCLE_S", 3.0)
+    monkeypatch.setattr(members, "JOB_S", 0.2)
+    swarm = learning_swarm(partial(noisy_task, is_classifier=True), 2)
+    swarm.start(0, 1)
+    swarm.run(10)
+    leads = []
+
+    def count_leads(job):
+        if isinstance(job, MeasureLayer) and not job.layer:
+            leads.append(job)
+        return job
+
+    swarm[1].change_job = count_leads
+    swarm.post(1, ev.Pause(True))
+    swarm.run(45)
+    assert len(leads) <= 3
 
 
 @pytest.mark.parametrize(
