@@ -15,7 +15,7 @@ from p2pnode.recipes.prediction import TablePredictions, predict_table
 # begins with = or @, and one that begins with a sign and has a call, a reference or an operator.
 FORMULA = re.compile(
     r"""(?:^|(?<=[;\t\r\n]))(?=[ "]*(?![+-][0-9.,]+e[+-]?[0-9]+$)"""
-    r"(?:[=@].|[+-].*(?:[(|!]|[\w\"]\s*[-+*/^&=<>]\s*\S)))",
+    r"(?:[=@].|[+-]\$?[a-z]{1,3}\$?[0-9]|[+-].*(?:[(|!]|[\w\"]\s*[-+*/^&=<>]\s*\S)))",
     re.IGNORECASE | re.DOTALL,
 )
 

@@ -64,7 +64,8 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         self._steps = trainer.global_step
         estimate = trainer.estimated_stepping_batches
         steps = estimate if 0 < estimate < math.inf else 0
-        _refuse_local_averages(trainer, steps)
+        if self._plan != math.inf:
+            _refuse_local_averages(trainer, steps)
         # Unlike `global_step`, this counts a batch once, however many optimizers it has.
         batches = trainer.fit_loop.epoch_loop._batches_that_stepped
         with _thawing(trainer, pl_module):

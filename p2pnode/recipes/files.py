@@ -56,10 +56,15 @@ def read_table(path: Path, names: Collection[str] = (), *, sheet: str | None = N
     return _read_sheet(split_csv(content, name, names), name, names)
 
 
-def read_frame(frame: Any, name: str = "the data frame") -> Table:
+def read_frame(frame: Any) -> Table:
     """Convert a pandas data frame. Raises ConfigError."""
-    values = pd.DataFrame(frame)
-    cells = values.astype("string").fillna("")
+    name = "the data frame"
+    try:
+        values = pd.DataFrame(frame)
+        cells = values.astype("string").fillna("")
+    except ValueError as error:
+        message = f"{name} can't be read ({first_line(error)})"
+        raise invalid_table(name, message, "pass columns of numbers, dates or text") from None
     cells.columns = range(cells.shape[1])
     cells.index = range(1, len(cells) + 1)
     table = Table(name=name, cells=_clean(cells, list(map(str, values.columns)), name))

@@ -48,7 +48,7 @@ from p2pnode.recipes.schema import (
 from p2pnode.recipes.sheets import invalid_table
 from p2pnode.recipes.spellings import are_codes, index_of, meaning, merge_spellings
 from p2pnode.recipes.table import NUMBER_MAX, Table, quote_all
-from p2pnode.recipes.total_rows import find_total_rows, is_named_total
+from p2pnode.recipes.total_rows import find_summaries, find_total_rows
 
 TASKS = ("classification", "regression")
 ROWS_MIN = 10
@@ -457,11 +457,13 @@ def _check_class_names(table: Table, label: str) -> None:
 
 def _without_totals(table: Table, label: str, notices: list[str]) -> Table:
     is_total = find_total_rows(table)
-    last = len(table) - 1
-    if not is_total[last] and is_named_total(table, last) and table.text(label).iloc[last]:
+    is_unclear = find_summaries(table) & ~is_total & (table.text(label) != "").to_numpy(bool)
+    if is_unclear.any():
+        table.numbers(label, allows_text=True)  # An ambiguous number is the likelier cause.
         raise invalid_table(
             table.name,
-            f"{table.locate(last)} is named like a summary, but is not the sum of the rows above",
+            f"{table.locate(int(is_unclear.argmax()))} is named like a summary, but is no sum of "
+            "other rows",
             "if it is a summary, remove it",
             "if it is an example, move it up",
         )

@@ -14,7 +14,8 @@ from numpy.typing import NDArray
 from p2pnode.recipes.notation import Convention, DateOrder, DecimalMark
 from p2pnode.recipes.spellings import TRUTH_VALUES
 
-MISSING = ("", "?", ".", "na", "n/a", "#n/a", "<na>", "nan", "null", "\\n")
+_SPREADSHEET_ERRORS = ("#n/a", "#nv", "#div/0!", "#value!", "#wert!", "#ref!", "#name?", "#num!")
+MISSING = ("", "?", ".", "na", "n/a", "<na>", "nan", "null", "\\n", *_SPREADSHEET_ERRORS)
 MISSING_NUMBERS = ("none", "missing", "unknown", "-", "--")  # These can be real categories.
 TWO_DIGIT_YEAR_MAX = 2039
 YEARS = (1800, 2200)  # Others are placeholders, such as 9999-12-31.
@@ -26,11 +27,11 @@ NUMBER = f"{_WITH_POINT}|{_WITH_COMMA}"
 _SPACE = "[ \u00a0\u202f'\u2019]"  # French and Swiss thousands separators.
 _WITH_SPACES = f"[+-]?[1-9][0-9]{{0,2}}({_SPACE}[0-9]{{3}})+([.,][0-9]*)?"
 # Around a number, as in "$12.50", "< 0.5", "3+" or "40 %".
-_DECORATION = r"^[<>≤≥~]=?|[$€£¥₹]|[%+]$"
+_DECORATION = r"^[<>≤≥~]=?|[$€£¥₹] ?|[%+]$"
 
-_TIME = "([ T][0-9].*)?"
+_TIME = "(,? [0-9].*|T[0-9].*)?"
 _ISO_DATE = "[0-9]{4}[-/.][0-9]{1,2}[-/.][0-9]{1,2}"
-_LOCAL_DATE = "([0-9]{1,2})([-/.])([0-9]{1,2})[-/.]([0-9]{4}|[0-9]{2})"
+_LOCAL_DATE = "([0-9]{1,2})[-/.]([0-9]{1,2})[-/.]([0-9]{4}|[0-9]{2})"
 _MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
 _NAMED_DATE = f"([0-9]{{1,2}}[- ]?{_MONTH}[- ]?|{_MONTH} [0-9]{{1,2}},?[- ])[0-9]{{2,4}}"
 DATE = f"(?i)({_ISO_DATE}|{_LOCAL_DATE}|{_NAMED_DATE}){_TIME}"
@@ -117,12 +118,11 @@ def read_dates(cells: Any) -> Readings:
 
 
 def _local_days(parts: Any, order: DateOrder) -> Any:
-    fields = (parts[0], parts[2], parts[3])
+    fields = (parts[0], parts[1], parts[2])
     year, month, day = (fields[place] for place in _PLACES[order])
-    is_usual = (parts[1] != ".") | (order is DateOrder.DAY_FIRST)  # Points follow the day.
-    is_valid = is_usual & (year.str.len() > 1) & (day.str.len() < 3) & (month.astype(int) <= 12)
+    is_valid = (year.str.len() > 1) & (day.str.len() < 3) & (month.astype(int) <= 12)
     has_century = year.str.len() > 2
-    written = year.where(has_century, "20" + year) + "-" + month + "-" + day + parts[4].fillna("")
+    written = year.where(has_century, "20" + year) + "-" + month + "-" + day + parts[3].fillna("")
     return _days(written[is_valid], has_century=has_century[is_valid])
 
 

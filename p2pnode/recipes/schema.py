@@ -85,6 +85,8 @@ def is_numeric(table: Table, column: str) -> bool:
     words = cells[table.non_numbers(column) | cells.str.lower().isin(TRUTH_VALUES)]
     if present.nunique() <= MIXED_CATEGORIES_MAX and present.str.contains(_BAND).any():
         return False
+    if present.nunique() > 1 and not present.str.contains("[0-9]").any():
+        return False  # Such as "$" and "$$", which as numbers are missing.
     if len(words) <= TEXT_SHARE_MAX * len(present):
         return True
     return bool(words.nunique() <= TEXT_VALUES_MAX and present.nunique() > MIXED_CATEGORIES_MAX)

@@ -56,7 +56,7 @@ def find_header(rows: Iterable[tuple[int, list[str]]], names: Collection[str]) -
         filled = sum(map(bool, cells))
         found = len(wanted & {" ".join(cell.lower().split()) for cell in cells})
         has_only_title_above = above < filled and above <= max(TITLE_CELLS_MAX, filled // 2)
-        if has_only_title_above and (found > best[0] or (not best[0] and above <= 1)):
+        if has_only_title_above and (found > best[0] or (found == best[0] and above <= 1)):
             best = (found, filled, line)
         above = max(above, filled)
     return best
@@ -116,7 +116,11 @@ def split_workbook(content: bytes, name: str, names: Collection[str], title: str
     try:
         with warnings.catch_warnings(action="ignore"):  # They are about styles and extensions.
             workbook = load_workbook(io.BytesIO(content), read_only=True, data_only=True)
-            sheets = {each.title: _read_sheet(each) for each in workbook.worksheets}
+            sheets = {
+                each.title: _read_sheet(each)
+                for each in workbook.worksheets
+                if each.sheet_state == "visible" or each.title == title
+            }
     except Exception as error:  # It passes on the errors of its ZIP and XML readers.
         message = f"{name} is not a valid Excel workbook ({first_line(error)})"
         raise invalid_table(name, message, "save the table as .xlsx, CSV or Parquet") from None
@@ -126,7 +130,11 @@ def split_workbook(content: bytes, name: str, names: Collection[str], title: str
     most = max((header[0] for header in found.values()), default=0)
     fitting = [key for key in found if key == title or (title is None and found[key][0] == most)]
     if len(fitting) == 1 or not (found and (most or title)):
-        return sheets[fitting[0]] if fitting else Sheet(rows={})
+        return max(
+            (sheets[key] for key in fitting),
+            key=lambda each: len(each.rows),
+            default=Sheet(rows={}),
+        )
     problem = f"has no sheet {title!r}" if title else "has several sheets with such a table"
     titles = ", ".join(map(repr, fitting or found))
     raise invalid_table(name, f"{name} {problem}", f"pass --sheet with one of {titles}")
@@ -151,6 +159,6 @@ def _read_sheet(worksheet: Any) -> Sheet:
 def _text_of(cell: Any) -> str:
     """A percentage counts as it is shown, like in a CSV file."""
     value = cell.value
-    if isinstance(value, int | float) and cell.number_format.endswith("%"):
+    if type(value) in (int, float) and "%" in re.sub(r'\\.|"[^"]*"', "", cell.number_format):
         return f"{100 * value:.15g}%"
     return "" if value is None else unicodedata.normalize("NFC", str(value)).strip()

@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 TRUTH_VALUES = {
     word: digit
     for digit, words in {
-        "1": "true wahr vrai verdadero verdadeiro vero waar sant sand sann tosi prawda истина",
-        "0": "false falsch faux falso onwaar falskt falsk usann epätosi fałsz ложь",
+        "1": "true wahr vrai verdadero verdadeiro vero waar prawda истина",
+        "0": "false falsch faux falso onwaar fałsz ложь",
     }.items()
     for word in words.split()
 }

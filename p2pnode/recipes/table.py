@@ -4,7 +4,7 @@ A cell such as 1.828 or 01/02/2026 has several readings. It is read
 
 1. as an option says, or as the model's training data were;
 2. else in the one way that fits its column, or the file's other columns;
-3. else, in a comma-separated file, with a decimal point.
+3. else with a decimal point in a comma-separated file, and with the day first between points.
 
 Otherwise it is an error, and so it is in a file that contradicts the first. So other rows can't
 change a cell's value once its notation is known.
@@ -200,28 +200,38 @@ class Table:
             self._shown_by_kind[kind] = shown
         return self._shown_by_kind[kind]
 
-    def _expected(self, kind: type[Convention]) -> Convention | None:
-        """Another delimiter means that another program has written the file."""
+    def _expected(self, column: str, kind: type[Convention]) -> Convention | None:
+        """Return what an option or the training data say."""
         trained = self.trained
         if (given := self.given.get(kind)) is not None or trained is None:
             return given
-        is_alike = (
-            kind is DateOrder or trained.delimiter == self.delimiter or len(self.columns) == 1
-        )
-        return (trained.get(kind) if is_alike else None) or self._usual(kind)
+        if kind is DateOrder:
+            is_alike = not self._has_points(column)
+        else:  # Another delimiter means that another program has written the file.
+            is_alike = trained.delimiter == self.delimiter or len(self.columns) == 1
+        return (trained.get(kind) if is_alike else None) or self._usual(column, kind)
 
-    def _usual(self, kind: type[Convention]) -> Convention | None:
-        return DecimalMark.POINT if kind is DecimalMark and self.delimiter == "," else None
+    def _has_points(self, column: str) -> bool:
+        return bool(self.text(column).str.match(r"[0-9]{1,2}\.").any())
+
+    def _usual(self, column: str, kind: type[Convention]) -> Convention | None:
+        """Return what the file's form suggests, unless the training data speak against that."""
+        known = None if self.trained is None else self.trained.get(kind)
+        if kind is DateOrder:
+            is_usual = self._has_points(column) and known in (None, DateOrder.DAY_FIRST)
+            return DateOrder.DAY_FIRST if is_usual else None
+        is_doubtful = known is DecimalMark.COMMA and self.text(column).str.contains(",").any()
+        return DecimalMark.POINT if self.delimiter == "," and not is_doubtful else None
 
     def _values(self, column: str, kind: type[Convention]) -> Floats:
         found = self._read(column, kind)
+        if kind is DecimalMark and self.find(column) in self.typed:  # Its text has one reading.
+            point, comma = (found.values[each] for each in DecimalMark)
+            return np.where(np.isnan(point), comma, point)
         if not found.fitting:
             most = min(found.values, key=lambda each: found.misfits(each).sum())
             expected = f"{_describe(most)}, as in the other rows,"
             raise self.invalid_cells(column, found.misfits(most), expected)
-        if kind is DecimalMark and self.find(column) in self.typed:
-            is_point = DecimalMark.POINT in found.fitting
-            return found.values[DecimalMark.POINT if is_point else DecimalMark.COMMA]
         chosen, *rivals = self._candidates(column, kind)
         for rival in rivals:
             if (differs := found.differ(chosen, rival)).any():
@@ -232,7 +242,7 @@ class Table:
         """Return the conventions that must agree on each cell. The first fits the column."""
         found = self._read(column, kind)
         first, *others = fitting = found.fitting
-        if (expected := self._expected(kind)) is not None and expected not in fitting:
+        if (expected := self._expected(column, kind)) is not None and expected not in fitting:
             if self.given.get(kind) and found.differ(first, expected).any():
                 raise self.invalid_cells(column, found.misfits(expected), _describe(expected))
             return [*fitting, expected]
@@ -241,7 +251,7 @@ class Table:
         if not any(found.differ(first, other).any() for other in others):
             return [first]
         shown = [each for each in fitting if each in self._shown(kind)]
-        if (expected := expected or self._usual(kind)) is None:
+        if (expected := expected or self._usual(column, kind)) is None:
             return shown or fitting
         return [expected] if expected in shown else fitting
 

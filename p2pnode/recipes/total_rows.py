@@ -1,7 +1,7 @@
 """Find the rows of totals and subtotals that a spreadsheet has among its examples.
 
-A name such as "Total" may be a company's, and a small number may equal a sum by chance. So a row
-needs such a name and sums in half of its columns, or else sums of many rows in all of them.
+A name such as "Total" may be a company's, and a small number may equal a sum by chance. So a total
+has a sum of several values, and either such a name, or sums in all of its cells.
 """
 
 from contextlib import suppress
@@ -17,13 +17,15 @@ _WORDS = (
     "|gesamtsumme|zwischensumme|ergebnis|gesamtergebnis"
 )
 _MEANS = "average|mean|mittelwert|durchschnitt|moyenne"
-UNNAMED_ROWS_MIN = 5
+ADDENDS_MIN = 3.0  # Of equal size, or as many in effect.
 TOLERANCE = 1e-3  # The cells may be rounded.
+NAMED_TOLERANCE = 1e-2
 LEVELS_MAX = 1000  # A total may cover this many subtotals, or all.
+LAST_ROWS = 5  # A summary may have several, and a footer.
 
 
 def find_total_rows(table: Table) -> Mask:
-    """Return a mask of the rows that add other rows up."""
+    """Return a mask of the rows that add up the rows above or below them."""
     is_named = np.zeros(len(table), bool)
     columns = []
     for column in table.columns:
@@ -32,45 +34,53 @@ def find_total_rows(table: Table) -> Mask:
         with suppress(ConfigError):  # A column that is used raises it again.
             values = table.numbers(column, allows_text=True)
             columns += [values] if 2 * np.isnan(values).sum() < len(table) else []
-    is_total = np.zeros(len(table), bool)
     if not columns:
-        return is_total
+        return np.zeros(len(table), bool)
     numbers = np.column_stack(columns)
-    sums = np.cumsum(np.column_stack([np.ones(len(table)), np.nan_to_num(numbers)]), axis=0)
-    own = np.diff(sums, axis=0, prepend=0)
     is_candidate = is_named | (table.cells.iloc[:, 0] == "").to_numpy(bool)
-    is_candidate[-1] = True
-    is_total[0] = _adds_up(numbers[0], sums[-1:] - own[0], is_named=bool(is_named[0]))
-    skipped = own[0] * is_total[0]
-    starts = [np.zeros_like(skipped)]  # The sums of the examples above each total.
-    for row in np.flatnonzero(is_candidate & ~is_total):
-        above = sums[row] - own[row] - skipped
+    is_candidate[np.abs(np.nan_to_num(numbers)).argmax(axis=0)] = True
+    below = _find_sums(numbers, is_candidate, is_named)
+    above = _find_sums(numbers[::-1], is_candidate[::-1], is_named[::-1])[::-1]
+    return below if below.sum() >= above.sum() else above
+
+
+def find_summaries(table: Table) -> Mask:
+    """Return the last rows that have a cell such as "Average", unlike all others in its column."""
+    is_summary = np.zeros(len(table), bool)
+    for _, cells in table.cells.items():
+        last = cells.tail(LAST_ROWS)
+        for word in last[last.str.fullmatch(f"(?i)({_WORDS}|{_MEANS}):?")]:
+            is_word = (cells == word).to_numpy(bool)
+            is_summary |= is_word & (is_word.sum() == 1)
+    return is_summary
+
+
+def _find_sums(numbers: Floats, is_candidate: Mask, is_named: Mask) -> Mask:
+    """Return the candidates that add up the examples above, from the start or from a total."""
+    values = np.nan_to_num(numbers)
+    moments = np.stack([values, values**2], axis=1)
+    is_total = np.zeros(len(numbers), bool)
+    above = np.zeros_like(moments[0])
+    starts = [above]
+    counted = 0
+    for row in np.flatnonzero(is_candidate):
+        above = above + moments[counted:row].sum(axis=0)
         blocks = above - np.array([starts[0], *starts[-LEVELS_MAX:]])
-        if _adds_up(numbers[row], blocks, is_named=bool(is_named[row])):
-            is_total[row] = True
-            skipped = skipped + own[row]
-            starts.append(above)
+        is_total[row] = _adds_up(numbers[row], blocks, is_named=bool(is_named[row]))
+        counted = row + is_total[row]
+        starts += [above] if is_total[row] else []
     return is_total
 
 
-def is_named_total(table: Table, row: int) -> bool:
-    """Return True if a cell of this row is a word such as "Total", and no other in its column."""
-    is_word = table.cells.iloc[row].str.fullmatch(f"(?i)({_WORDS}|{_MEANS}):?")
-    return any(
-        (table.cells[column] == table.cells[column].iloc[row]).sum() == 1
-        for column in is_word.index[is_word.to_numpy(bool)]
-    )
-
-
 def _adds_up(cells: Floats, blocks: Floats, *, is_named: bool) -> bool:
-    """Each of `blocks` has a number of rows, followed by their sums."""
-    counts = blocks[:, :1]
-    sums = blocks[:, 1:]
-    is_sum = np.isclose(sums, cells, rtol=TOLERANCE, atol=0) & (cells != 0)
-    if is_named:
-        matches = is_sum.sum(axis=1)
-        # A row may happen to be like one or two others.
-        needed = np.count_nonzero(~np.isnan(cells)) * np.where(counts[:, 0] > 2, 0.5, 1)
-        return bool(((matches > 0) & (matches >= needed)).any())
-    is_complete = (is_sum | np.isnan(cells)).all(axis=1) & (is_sum.sum(axis=1) > 1)
-    return bool((is_complete & (counts[:, 0] >= UNNAMED_ROWS_MIN)).any())
+    """Each of `blocks` has the sums of some rows, and the sums of their squares."""
+    sums, squares = blocks[:, 0], blocks[:, 1]
+    is_sum = np.isclose(sums, cells, rtol=NAMED_TOLERANCE if is_named else TOLERANCE, atol=0)
+    has_several = (is_sum & (sums**2 > ADDENDS_MIN * squares)).any(axis=1)
+    is_complete = (is_sum | np.isnan(cells)).all(axis=1)
+    if not is_named:
+        return bool((has_several & is_complete).any())
+    is_small_group = is_complete & (
+        (is_sum & (sums**2 > (1 + TOLERANCE) * squares)).sum(axis=1) > 1
+    )
+    return bool((has_several | is_small_group).any())

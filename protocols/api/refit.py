@@ -12,6 +12,7 @@ LAYER_FEATURES_MAX = 1 << 14
 LAYER_CLASSES_MAX = 1 << 12
 LAYER_BYTES_MAX = 4 * LAYER_VALUES_MAX
 WHOLE_MODEL = "*"  # In place of a name: the values are those of all shared parameters.
+WITH_AVERAGES = "+"  # Before a name, if the values end with pooled averages.
 LAYER_ID_BYTES = 8
 COMPARISON = b"\x00cmp"  # The start of a `FitPoll.layer` that asks for a comparison.
 AVERAGES = b"\x00avg"  # Likewise, for a refit whose first exchange pools moving averages.
@@ -33,6 +34,11 @@ class RefitOutcome(IntEnum):
     # A comparison ends with that outcome, or with one of these.
     LATEST_IS_BEST = 6
     UNCOMPARED = 7  # Also for pooled averages without a layer.
+
+    @property
+    def lacks_sums(self) -> bool:
+        """True if a refit has failed because of a member or a class."""
+        return self in (RefitOutcome.LACKS_MEMBERS, RefitOutcome.LACKS_CLASSES)
 
 
 class RefitObstacle(Enum):
@@ -76,7 +82,7 @@ class FittedLayer:
     @property
     def is_whole(self) -> bool:
         """True if it holds a whole model that a member has kept."""
-        return self.weight == WHOLE_MODEL
+        return self.weight.removeprefix(WITH_AVERAGES) == WHOLE_MODEL
 
 
 @dataclass(frozen=True, slots=True)

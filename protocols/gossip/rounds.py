@@ -146,6 +146,7 @@ class Rounds:
 
     def tick(self, turn: Turn) -> None:
         """Begin the next round if it is due."""
+        self._model.has_finished |= self.phase is Phase.RESTING and not self._age_left
         self._follow_end(turn)
         if turn.now < self._round_at:
             return
@@ -214,7 +215,6 @@ class Rounds:
         assert 0 < event.size <= self._context.model_bytes_max, "the encoding exceeded its limit"
         self.local.take_steps(event, turn)
         self._steps_since_merge += event.steps
-        self._model.has_finished |= not self._age_left
         self.wake_rule.on_round(turn.now)
         self._merged_at = turn.now
         if event.steps:
@@ -241,7 +241,6 @@ class Rounds:
             )
             self.local.set_age(min(ages) if self._is_following(used) else age)
             self._steps_since_merge = 0
-        self._model.has_finished |= not self._age_left
         self._merged_at = turn.now
         if self._is_replaced and not event.kept:
             self._is_replaced = False  # Another member that has finished may still deliver.

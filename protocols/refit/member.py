@@ -72,8 +72,12 @@ OUTDATED_COPY_S = 60.0  # After a reunion, a refit may still find it to be the b
 LEADS_MAX = 2  # For one model, and for one wait of a script.
 BEYOND_ROUNDS_MAX = 8  # That a member takes out of its sum to get the poll's model.
 _SILENT = (RefitObstacle.OFF, RefitObstacle.DROPS_ROUNDS, RefitObstacle.OTHER_MODEL)
-_FAILED = (RefitOutcome.LACKS_MEMBERS, RefitOutcome.LACKS_CLASSES)
-_INCONCLUSIVE = (*_FAILED, RefitOutcome.EARLIER_IS_BETTER, RefitOutcome.UNCOMPARED)
+_INCONCLUSIVE = (
+    RefitOutcome.LACKS_MEMBERS,
+    RefitOutcome.LACKS_CLASSES,
+    RefitOutcome.EARLIER_IS_BETTER,
+    RefitOutcome.UNCOMPARED,
+)
 _COMPARED = (RefitOutcome.LATEST_IS_BEST, RefitOutcome.UNCOMPARED)
 
 
@@ -396,7 +400,7 @@ class Refit:
         current = self.results.current
         if current is None:
             return True
-        if self._may_compare and current.body.report.outcome in _FAILED:
+        if self._may_compare and current.body.report.outcome.lacks_sums:
             return True
         is_open = current.body.report.outcome in _INCONCLUSIVE and not current.body.layer.is_whole
         return is_open and current.id != self._witnessed
@@ -484,7 +488,7 @@ class Refit:
             self._leads += 1
             self._wanted_leads += 1
             current = self.results.current
-            has_failed = current is not None and current.body.report.outcome in _FAILED
+            has_failed = current is not None and current.body.report.outcome.lacks_sums
             self._compares = has_failed and self._may_compare
         elif (self._has_different_data or self._may_compare) and occasions.is_interval_over:
             self._compares = not (self._has_different_data and occasions.is_refit_due)

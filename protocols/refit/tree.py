@@ -80,8 +80,8 @@ class Fit:
         return not (self.awaited or self.awaits_own or self.is_answered)
 
     def add(self, sums: Sums) -> None:
-        """Add sums, unless they belong to a layer of another size."""
-        if self.totals is None:
+        """Add sums, unless they are empty, or belong to a layer of another size."""
+        if self.totals is None or not len(self.totals.exact):
             self.totals = sums
         elif self.totals.fits(sums):
             self.totals += sums

@@ -3,7 +3,7 @@
 These are buffers such as a running mean or a codebook, and frozen parameters such as an average of
 the weights. No update covers them, so the first exchange of a refit takes their mean.
 
-A buffer counts if a step changes most of it, and only a little. That leaves out a queue and a copy
+A tensor counts if a step changes most of it, and only a little. That leaves out a queue and a copy
 of the last batch, which hold single samples. Counters are left out too.
 """
 
@@ -17,17 +17,25 @@ from torch import Tensor, nn
 
 from p2pnode.learning.hooks.step_hook import StepHook
 from p2pnode.learning.refit.observing import to_array
-from p2pnode.protocols.api.refit import AVERAGES, LAYER_VALUES_MAX, FittedLayer
+from p2pnode.protocols.api.refit import AVERAGES, LAYER_VALUES_MAX, WITH_AVERAGES, FittedLayer
 from p2pnode.protocols.encoding.frozen import FrozenWatch, sample_of
-from p2pnode.protocols.encoding.tensors import FLOATS, State, buffers_of, named_tensors
-from p2pnode.protocols.refit.sums import Floats, Sums
+from p2pnode.protocols.encoding.tensors import (
+    FLOATS,
+    Model,
+    State,
+    buffers_of,
+    is_sharded,
+    named_tensors,
+)
+from p2pnode.protocols.refit.sums import VALUE_MAX, Floats, Sums
 
 VALUES_MAX = LAYER_VALUES_MAX // 2  # The result also holds a layer.
 CHANGED_FRACTION_MIN = 0.5
 # Relative to the values. A new batch changes them by about 1, and a momentum of 0.1 by up to 0.45.
 CHANGE_MAX = 0.6
 SETTLING_STEPS = 8  # An average changes as fast as a queue while it leaves its initial value.
-_MARK = "+"  # Before `FittedLayer.weight`, if the values end with averages.
+SAMPLED_ROWS = 64
+SAMPLED_COLUMNS = 32
 
 
 class Averages(StepHook):
@@ -80,35 +88,28 @@ class Averages(StepHook):
         ):
             return
         self._frozen = self._frozen or FrozenWatch(self._model)
-        self._is_average |= dict.fromkeys(self._frozen.changed(), self._pools_frozen)
-        buffers = buffers_of(self._model)
+        live = self._live()
+        frozen = self._frozen.changed().intersection(self._candidates)
+        local = {name for name in frozen if is_sharded(live[name]) or not self._pools_frozen}
+        self._is_average |= dict.fromkeys(local, False)
         before = self._samples
-        self._samples = {
-            name: sample_of(buffers[name]).nan_to_num(0.0, 0.0, 0.0)
-            for name in self._buffer_names
-            if name in buffers
-        }
+        watched = [name for name in (*self._buffer_names, *frozen - local) if name in live]
+        self._samples = {name: _sample_rows(live[name]) for name in watched}
         for name, now in self._samples.items():
             # A cast to another precision is no change.
             if name in before and not torch.equal(now, before[name].to(now.dtype)):
                 self._judge(name, before[name].float(), now.float())
-        names = sorted(name for name, is_average in self._is_average.items() if is_average)
-        live = self._live()
+        names = sorted(name for name in watched if self._is_average.get(name))
         self.names = names if sum(live[name].numel() for name in names) <= VALUES_MAX else []
 
     def _judge(self, name: str, before: Tensor, now: Tensor) -> None:
-        """Several steps count only for a buffer that single steps don't change."""
+        """Several steps count only for a tensor that single steps don't change."""
         if self._steps.bit_count() == 1:
             self._changed_by_one_step.add(name)
         elif name in self._changed_by_one_step:
             return
-        if before.shape != now.shape or torch.equal(now, now.round()):
-            self._is_average[name] = False
-            return
-        is_dense = (now != before).sum() >= CHANGED_FRACTION_MIN * now.count_nonzero()
-        is_smooth = (now - before).norm() <= CHANGE_MAX * max(now.norm(), before.norm())
-        is_small = now.numel() == 1  # Its change is too noisy to judge, and it holds no sample.
-        self._is_average[name] = bool(is_dense and (is_smooth or is_small))
+        was_average = self._is_average.get(name, False) and self._steps > SETTLING_STEPS
+        self._is_average[name] = was_average or _is_average_step(before, now)
 
     def _live(self) -> State:
         return dict(named_tensors(self._model))
@@ -121,53 +122,81 @@ class Averages(StepHook):
         return AVERAGES + zlib.crc32(repr(self.names).encode()).to_bytes(4)
 
     def measure(self, weight: int) -> bytes:
-        """Return this member's sums, or nothing if a value is not finite."""
-        live = self._live()
-        values = np.concatenate([[1], *(to_array(live[name]) for name in self.names)], axis=None)
-        packed = Sums((weight * values).astype(np.float32), np.zeros(0, np.float32)).pack()
-        try:
-            Sums.unpack(packed)
-        except ValueError:
-            return b""
-        return packed
+        """Return this member's sums. They are empty without a weight, or if one is not finite."""
+        nothing = np.zeros(0, np.float32)
+        values = weight * self._flatten(self.read({}))
+        is_usable = weight > 0 and bool((np.abs(values) < VALUE_MAX).all())
+        return Sums(values if is_usable else nothing, nothing).pack()
 
     def mean(self, totals: bytes) -> State:
         """Return the pooled averages, or raise `ValueError`."""
         sums = Sums.unpack(totals).exact
-        if not (len(sums) and sums[0] >= 1):
+        weight = sums[len(sums) - len(self._candidates) :].max(initial=0.0)
+        if weight < 1:
             raise ValueError("no member has a weight")
-        return self._split(sums[1:] / sums[0], self.names)
+        return self._unflatten(sums / weight)[1]
+
+    def read(self, model: Model) -> State:
+        """Return the averages that `model` has, and for the others this member's own."""
+        live = self._live()
+        return {name: model[name] if name in model else live[name] for name in self.names}
 
     def add_to(self, layer: FittedLayer, averages: State) -> FittedLayer:
-        """Append the values, and a flag for each tensor that could be an average."""
-        flags = np.array([name in averages for name in self._candidates], np.float32)
-        parts = [*(averages[name].numpy() for name in sorted(averages)), flags]
-        values = layer.values + np.concatenate(parts, axis=None, dtype="<f4").tobytes()
+        """Append the averages to a result, if it has room for them."""
+        values = layer.values + self._flatten(averages).astype("<f4").tobytes()
         if len(values) > 4 * LAYER_VALUES_MAX:
             return layer
-        return replace(layer, weight=_MARK + layer.weight, values=values)
+        return replace(layer, weight=WITH_AVERAGES + layer.weight, values=values)
 
     def take_from(self, layer: FittedLayer) -> tuple[FittedLayer, State]:
         """Undo `add_to`. A result that doesn't fit this model gives nothing."""
-        if not layer.weight.startswith(_MARK):
+        if not layer.weight.startswith(WITH_AVERAGES):
             return layer, State()
-        values = np.frombuffer(layer.values, "<f4")
-        end = len(values) - len(self._candidates)
         try:
-            flags = zip(self._candidates, values[max(0, end) :], strict=True)
-            names = [name for name, flag in flags if flag]
-            live = self._live()
-            start = end - sum(live[name].numel() for name in names if name in live)
-            averages = self._split(values[max(0, start) : end], names)
+            rest, averages = self._unflatten(np.frombuffer(layer.values, "<f4"))
         except ValueError:
             return FittedLayer(), State()
-        weight = layer.weight.removeprefix(_MARK)
-        return replace(layer, weight=weight, values=values[:start].tobytes()), averages
+        weight = layer.weight.removeprefix(WITH_AVERAGES)
+        return replace(layer, weight=weight, values=rest.tobytes()), averages
 
-    def _split(self, values: Floats, names: list[str]) -> State:
+    def _flatten(self, averages: State) -> Floats:
+        """Return the values, and then a flag for each tensor that could be an average."""
+        flags = np.array([name in averages for name in self._candidates], np.float32)
+        return np.concatenate(
+            [*map(to_array, map(averages.__getitem__, sorted(averages))), flags], axis=None
+        )
+
+    def _unflatten(self, values: Floats) -> tuple[Floats, State]:
+        """Undo `_flatten`, and also return what precedes its result. Raises `ValueError`."""
         live = self._live()
+        end = len(values) - len(self._candidates)
+        flags = zip(self._candidates, values[max(0, end) :], strict=True)
+        names = [name for name, flag in flags if flag]
         sizes = [live[name].numel() for name in names if name in live]
-        if len(sizes) < len(names) or sum(sizes) != len(values):
+        if len(sizes) < len(names) or sum(sizes) > end:
             raise ValueError("the values don't fit the averages")
-        parts = torch.split(torch.from_numpy(values.astype(np.float32)), sizes)
-        return {name: part.view(live[name].shape) for name, part in zip(names, parts, strict=True)}
+        start = end - sum(sizes)
+        parts = torch.split(torch.from_numpy(values[start:end].astype(np.float32)), sizes)
+        pairs = zip(names, parts, strict=True)
+        return values[:start], {name: part.view(live[name].shape) for name, part in pairs}
+
+
+def _sample_rows(value: Tensor) -> Tensor:
+    """Return a small copy on the CPU, which is a matrix if the tensor has rows."""
+    value = value.detach().squeeze()
+    if value.dim() < 2:
+        return sample_of(value).nan_to_num(0.0, 0.0, 0.0)
+    matrix = value.flatten(1)
+    rows, columns = matrix.shape
+    sample = matrix[:: rows // SAMPLED_ROWS + 1, :: columns // SAMPLED_COLUMNS + 1]
+    return sample.cpu().nan_to_num(0.0, 0.0, 0.0)
+
+
+def _is_average_step(before: Tensor, now: Tensor) -> bool:
+    if before.shape != now.shape or torch.equal(now, now.round()):
+        return False
+    if (now != before).sum() < CHANGED_FRACTION_MIN * now.count_nonzero():
+        return False
+    # The rows of a batch may be far from 0, but not from each other.
+    spread = now - now.mean(0) if now.dim() > 1 else now
+    return now.numel() == 1 or bool((now - before).norm() <= CHANGE_MAX * spread.norm())

@@ -29,7 +29,6 @@ COVERED_FRACTION_MIN = 0.1  # Of a class's samples. With fewer, it is forgotten 
 FORGOTTEN_LOSS = 8.0  # In nats.
 # Added for such a class even after a refit. Its few samples are known by heart, and prove little.
 THIN_CLASS_LOSS = 1.0
-_INCOMPLETE = (RefitOutcome.LACKS_MEMBERS, RefitOutcome.LACKS_CLASSES)
 
 
 class Leader:
@@ -114,7 +113,7 @@ class Leader:
     def _is_kept_model_better(self, report: RefitReport, solver: Solver) -> bool:
         if (scores := self._memory.scores) is None:
             return False
-        if report.outcome in _INCOMPLETE:
+        if report.outcome.lacks_sums:
             if not (self._is_short or self._uncovered_share):
                 return False
             return scores.means(self._weights)[0] < self._estimate_loss_without_refit()

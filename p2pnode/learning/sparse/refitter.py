@@ -50,7 +50,6 @@ from p2pnode.protocols.encoding.tensors import Model
 SAMPLES_MIN = 1024
 SAMPLES_MAX = 4096
 OBSERVED_FRACTION = 1 / 3
-_FAILED = (RefitOutcome.LACKS_MEMBERS, RefitOutcome.LACKS_CLASSES)
 _WITHOUT_LAYER = (RefitOutcome.NO_GAIN, RefitOutcome.HARMS_CLASSES)
 
 
@@ -168,10 +167,10 @@ class SparseRefitter(Refitter):
 
     def _has_lost(self, outcome: RefitOutcome | None, work: Work | None) -> bool:
         """Return True if a result without a model shows that the kept one is no longer better."""
-        if outcome in (None, RefitOutcome.UNCOMPARED):
+        if outcome is None or outcome is RefitOutcome.UNCOMPARED:
             return False
         is_compared_next = self._keeper.may_compare and not self._keeper.misses_members
-        if outcome in _FAILED and is_compared_next:
+        if outcome.lacks_sums and is_compared_next:
             return False
         return work is None or work.kept_records is not None
 
@@ -232,16 +231,15 @@ class SparseRefitter(Refitter):
         """The first question brings the pooled averages, with which the refit then begins."""
         averages = self._host.averages
         source = self._source
-        sends = (
-            job.sends and job.layer in (b"", averages.id) and not self._find_obstacle().is_silencing
-        )
+        sends = job.sends and not self._find_obstacle().is_silencing
         work = self._hold(job, is_measured=sends)
         if not sends or source is None or work is None:
             return LayerMeasured()
         work.is_pooling = not job.question
         if work.is_pooling:
             work.pooled_question = b""
-            return LayerMeasured(sums=averages.measure(self._own_weight(source)), layer=averages.id)
+            weight = self._own_weight(source) if job.layer in (b"", averages.id) else 0
+            return LayerMeasured(sums=averages.measure(weight), layer=averages.id)
         if not work.pooled_question:
             try:
                 work.averages = averages.mean(job.question)
@@ -266,9 +264,10 @@ class SparseRefitter(Refitter):
             return LayerMeasured()
         work.is_compared = True
         kept = keeper.weights
-        own_id = comparison_id(kept, next(reversed(self._model.shapes)))
+        name = next(reversed(self._model.shapes))
+        own_id = comparison_id(kept, name)
         scores = None
-        if kept is not None and job.layer in (b"", own_id):
+        if kept is not None and job.layer in (b"", own_id, comparison_id(None, name)):
             scores = self._scorer.score(work.snapshot.weights, kept)
         sums = Comparison.of_member(
             scores and scores[:2], samples=self._own_weight(source), is_waiting=keeper.is_waiting
@@ -346,4 +345,7 @@ class SparseRefitter(Refitter):
         if (kept := self._keeper.preferred) is None or not self._keeper.is_small:
             return LayerSolved()
         report = RefitReport(RefitOutcome.EARLIER_IS_BETTER)
-        return LayerSolved(report=report, layer=pack_whole_model(kept, self._model.shapes))
+        layer = pack_whole_model(kept, self._model.shapes)
+        if averages := self._host.averages.read(kept):
+            layer = self._host.averages.add_to(layer, averages)
+        return LayerSolved(report=report, layer=layer)

@@ -78,7 +78,6 @@ class LoopModel:
     ) -> None:
         self.model = model
         self.names = names
-        self.buffer_names = buffer_names
         self.ranks = ranks
         self.parameters = SharedParameters(model, names, ranks)
         self.unshared = UnsharedTensors(model, names, ranks)

@@ -74,7 +74,8 @@ class SharedParameters:
         """A fitted model may also have pooled averages."""
         live = self.live()
         others = state.keys() - live.keys()
-        return live | tensors.state_of(self.model, others) if others else live
+        found = tensors.named_tensors(self.model) if others else ()
+        return live | {name: value for name, value in found if name in others}
 
     @contextmanager
     def pinned(self) -> Iterator[None]:

@@ -31,7 +31,7 @@ from p2pnode.protocols.encoding.tensors import named_tensors
 EPOCH_UNFINISHED = with_hints(
     "warning: an epoch was left before its end, so what the script validates or saves afterward "
     "has this member's local weights",
-    "instead of `break`, shorten an epoch with swarm.epoch(itertools.islice(loader, n)), and "
+    "under torchrun, shorten an epoch with swarm.epoch(itertools.islice(loader, n)), and always "
     "take a sample batch from the loader itself",
 )
 LOCAL_STATE_DICT = with_hints(
@@ -294,7 +294,8 @@ class Epochs:
         """Get the same weights as the other members, if a dropped iterator has ended the epoch."""
         if self._owes_wait and not self._member.loop.is_evaluating:
             self._owes_wait = False
-            self._swap.hold(wait=True)
+            if not self._swap.is_edited:  # It may have loaded its best weights.
+                self._swap.hold(wait=True)
 
     @property
     def may_have_local_copies(self) -> bool:

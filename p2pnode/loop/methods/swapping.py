@@ -48,6 +48,11 @@ class WeightSwap:
         """True while the model has the shared weights."""
         return self._hold is not None or self._open_blocks > 0
 
+    @property
+    def is_edited(self) -> bool:
+        """True if the script has changed the weights that are held."""
+        return self._hold is not None and self._checksums() != self._hold.checksums
+
     def leave_to_callback(self) -> None:
         """Record that a callback makes sure that the framework saves the shared weights."""
         self.is_used = True

@@ -29,6 +29,7 @@ class Model(nn.Module):
         self.teacher = copy.deepcopy(self.hidden).requires_grad_(False)
         self.head = nn.Linear(16, CLASSES)
         self.register_buffer("center", torch.zeros(8))
+        self.register_buffer("tied_center", self.center)
         self.register_buffer("scale", torch.ones(8))
         self.register_buffer("queue", torch.ones(160, 8))
         self.register_buffer("last_batch", torch.zeros(16, 8))
@@ -40,7 +41,7 @@ class Model(nn.Module):
             self.teacher.weight.lerp_(self.hidden.weight.detach(), 0.1)
         if self.training and self.has_local:
             self.queue[16 * (int(self.count) % 10) :][:16] = inputs
-            self.last_batch.copy_(inputs)
+            self.last_batch.copy_(inputs + 100)
             self.count += 1
         return self.head(self.hidden(self.scale * (inputs - self.center)).relu())
 
@@ -60,6 +61,7 @@ def test_only_averages_are_pooled():
     averages = Averages(model, dict(model.named_buffers()), has_local_layers=False)
     for inputs in draw(0)[0].split(16):
         model.hidden.weight.data += 0.01
+        model.head.requires_grad_(False).weight.data += 0.01  # Frozen only for now.
         model(inputs)
         averages.after_step()
     assert averages.names == ["center", "teacher.weight"]

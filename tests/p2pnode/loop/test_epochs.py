@@ -481,6 +481,18 @@ def test_all_members_save_the_same_however_the_epoch_is_driven(ann, bob, driver,
     assert "local weights" not in capsys.readouterr().err
 
 
+def test_weights_that_a_script_loads_after_a_break_are_what_it_saves(ann, bob):
+    def script(site):
+        join_for_epochs(site)
+        with site.swarm as swarm:
+            best = copy.deepcopy(swarm.model)
+            train_on(site, islice(swarm.epoch(loader_of(site)), 5))
+            swarm.model.load_state_dict(best.state_dict())
+            assert digest_of(swarm.model) == digest_of(best)
+
+    at_once(partial(script, ann), partial(script, bob))
+
+
 def test_a_prefetcher_around_the_epoch_is_refused(ann):
     ann.join(math.inf)
     with raises(ErrorCode.MISPLACED_CALL, "step"), ann.swarm as swarm:

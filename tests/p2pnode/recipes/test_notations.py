@@ -191,7 +191,11 @@ def test_a_prediction_reads_as_the_training_did(tmp_path):
     assert first("income;years\n4.800;3") == expected
     assert first("income;years\n4.800;3\n1.200;2,5") == expected
     assert first("income;years\n4800;3.0") == expected
-    for text in ("income;years\n4.800;3\n900;2.5", "income;years\n4.800;3\n900.5;2"):
+    for text in (
+        "income;years\n4.800;3\n900;2.5",
+        "income;years\n4.800;3\n900.5;2",
+        'income,years\n"4,800",3',
+    ):
         with raises(AMBIGUOUS):
             first(text)
     assert first("income;years\n4,800;3\n900;2.5", decimal="point") == expected
@@ -228,6 +232,37 @@ def test_examples_with_such_a_name_stay_unless_it_is_the_last(tmp_path):
     with raises(ErrorCode.INVALID_TABLE) as caught:
         agree(tables("sales"), write_csv(tmp_path / "a.csv", [HEADER, *rows]))
     caught.match("line 41")
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [("", ",,,{y}"), ("", "Razem,{a},{b},{y}\nSource,,,"), ("Total 2024,3.5,70.2,{y}\n", "")],
+)
+def test_a_total_is_found_wherever_it_stands(before, after, tmp_path):
+    rows = [(row % 7, 60 + row, 100.5 + 3 * row) for row in range(30)]
+    sums = dict(zip("aby", np.sum(rows, axis=0), strict=True))
+    lines = "".join(f"shop,{a},{b},{y}\n" for a, b, y in rows)
+    table = read_table(written(tmp_path, f"g,a,b,y\n{before}{lines}{after}".format(**sums)))
+    assert np.flatnonzero(find_total_rows(table)).tolist() == [0 if before else 30]
+
+
+def test_small_numbers_are_no_sums():
+    rng = np.random.default_rng(0)
+    for high in [2, 4] * 15:
+        columns = {name: rng.integers(high, size=200) for name in "ab"}
+        operations = rng.choice(["knee", "ankle", "total hip"], 200)
+        assert not find_total_rows(read_frame({"operation": operations, **columns})).any()
+
+
+def test_text_among_stored_numbers_changes_none_of_them():
+    assert read_frame({"x": [72.125, "72,5"]}).numbers("x").tolist() == [72.125, 72.5]
+
+
+def test_an_option_outranks_the_points_of_a_date():
+    table = read_frame({"day": ["01.02.1970, 12:00"]})
+    assert table.days("day").tolist() == [31.5]
+    given = Notation.of(decimal=None, date_order="month-first")
+    assert replace(table, given=given).days("day").tolist() == [1.5]
 
 
 def with_wards(directory, wards, name):
