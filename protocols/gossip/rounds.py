@@ -18,7 +18,7 @@ first merges without steps, so that a swarm nearly agrees before it falls silent
 begins these merges again, and nothing prolongs them. A node that has missed the end replaces its
 model with that of a peer that has finished.
 
-A planned run ends for a node once its model is as old as the longest plan. A slow or restarted node
+A planned run ends for a slow or restarted node once its model is as old as the longest plan. It
 would otherwise train on alone, and pull all models toward its own data.
 
 Sources: Ormándi, Hegedűs and Jelasity (2013) and Hegedűs, Danner and Jelasity (2021) on gossip
@@ -59,6 +59,7 @@ CLOSE_DISTANCE = 0.03  # A last layer that suits one of two such models suits th
 # At the end, a node waits this long for a further model, or this many rounds.
 QUIET_S_MIN = 3.0
 QUIET_ROUNDS = 3
+LATE_STEPS_MAX = 40  # Two usual rounds. A node that lacks no more of its plan completes it.
 
 
 def round_steps(local_steps: int, age: int, fitting: int) -> int:
@@ -122,14 +123,13 @@ class Rounds:
 
     @property
     def _steps_left(self) -> float:
-        return min(self.wake_rule.steps_left(self._model.steps), self._age_left)
+        return 0 if self._has_fallen_behind else self.wake_rule.steps_left(self._model.steps)
 
     @property
-    def _age_left(self) -> float:
-        pace = self._model.pace
-        return (
-            max(0, max(pace.plan, pace.longest_plan) - self._model.age) if pace.plan else math.inf
-        )
+    def _has_fallen_behind(self) -> bool:
+        model = self._model
+        is_old = model.age >= max(model.pace.plan, model.pace.longest_plan)
+        return is_old and model.pace.plan - model.steps > LATE_STEPS_MAX
 
     @property
     def deadline(self) -> float:
@@ -146,7 +146,7 @@ class Rounds:
 
     def tick(self, turn: Turn) -> None:
         """Begin the next round if it is due."""
-        self._model.has_finished |= self.phase is Phase.RESTING and not self._age_left
+        self._model.has_finished |= self.phase is Phase.RESTING and self._has_fallen_behind
         self._follow_end(turn)
         if turn.now < self._round_at:
             return

@@ -6,7 +6,7 @@ import random
 import sqlite3
 import subprocess
 import sys
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 
 import msgpack
 import pytest
@@ -186,9 +186,28 @@ def test_scripts_go_on_from_their_position_to_one_model(tmp_path, specimen):
     for report, member in zip(reports, members.values(), strict=False):
         before = member["reported"]
         assert report["peer_id"] == before["peer_id"]
-        assert report["first_step"] == member.get("resumes_at", before["steps"])
+        first_step = member.get("resumes_at", before["steps"])
+        assert report["first_step"] >= first_step  # The creator may step before its guest is back.
+        assert report["first_step"] == first_step or member is not members["ann"]
         assert report["digest"] == before.get("digest", report["digest"])
         assert len(read_runs(place / member["data_dir"])) == len(member["runs"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("specimen", specimens("script-killed"), ids=str)
+def test_killed_scripts_resume_at_the_same_step_as_in_their_own_version(tmp_path, specimen):
+    place = specimen.unpack(tmp_path)
+    paths = {name: place / f"{name}.json" for name in specimen.members}
+    with ExitStack() as stack:
+        for name, member in specimen.members.items():
+            paths[name].unlink(missing_ok=True)
+            join = () if name == "ann" else ("--invitation", wait_for_invitation(place / "ann"))
+            process = run_program(place, *member["resume"], "--hold-at=0", *join)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+        wait_for(lambda: all(path.exists() for path in paths.values()), "both scripts")
+    for name, member in specimen.members.items():
+        assert json.loads(paths[name].read_bytes())["first_step"] == member["resumes_at"]
 
 
 def wait_for_invitation(directory):

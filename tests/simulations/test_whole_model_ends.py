@@ -113,7 +113,7 @@ def test_a_slow_member_does_not_train_on_alone() -> None:
     simulation = Simulation(Scenario(mode="models", seconds=200.0, **keys))
     assert not simulation.run().failures
     statuses = [status for _, status in simulation.swarm.statuses()]
-    assert [status.age for status in statuses] == [300] * 4
+    assert min(status.age for status in statuses) >= 300
     assert statuses[3].steps < 150
 
 
