@@ -49,6 +49,7 @@ from p2pnode.protocols.api.jobs import (
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.frozen import summarize_frozen
+from p2pnode.protocols.encoding.tensors import buffers_of
 from p2pnode.storage.exports import ServedModel
 from p2pnode.storage.runs import data_directory_of
 from p2pnode.tasks.adapter import adapt_for_run
@@ -219,7 +220,9 @@ class TaskSession(Session):
         )
         self.mode = settings.mode
         shared_names = [spec.name for spec in schema.tensors]
-        buffer_names = shared_buffer_names(task.model, task.share, shared_names)
+        # A whole model carries the buffers that training changes, but an update does not.
+        unsent = buffers_of(task.model).keys() if learner_type.has_ledger else ()
+        buffer_names = shared_buffer_names(task.model, task.share, {*shared_names} - {*unsent})
         self.host = TaskHost(
             self.local,
             signals,

@@ -158,8 +158,33 @@ def test_whole_models_end_alike_and_with_pooled_statistics(
 
     final = one_exported_model(ann, bob, cat, atol=atol)
     if steps and mode == "models":
-        assert "ann (150 steps), bob (150 steps), cat (150 steps)" in ann.log.read_text()
+        # A member that falls far behind stops once its model has had the plan's steps.
+        members = re.findall(r"(ann|bob|cat) \((\d+ of )?150 steps\)", ann.log.read_text())
+        assert {name for name, _ in members} == {"ann", "bob", "cat"}
+        assert not all(is_partial for _, is_partial in members)
     torch.testing.assert_close(one_exported_model(daemon("ann", **settings)), final, rtol=0, atol=0)
+
+
+class Centering(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("center", torch.zeros(64))
+
+    def forward(self, inputs):
+        if self.training:
+            self.center.lerp_(inputs.mean(0), 0.1)
+        return inputs - self.center
+
+
+def centered(shard: Shard) -> Task:
+    return replace(digits(shard), model=nn.Sequential(Centering(), nn.Linear(64, 10)))
+
+
+def test_daemons_export_the_same_moving_average(daemon: Start) -> None:
+    settings = {"task": f"{__name__}:centered", "shard_count": 2, "alpha": 0.1, "min_members": 2}
+    ann = daemon("ann", steps=100, **settings)
+    bob = daemon("bob", steps=100, join=[ann.wait_ready()], shard_index=1, **settings)
+    assert one_exported_model(ann, bob)["0.center"].any()
 
 
 def adapted(shard: Shard) -> Task:
