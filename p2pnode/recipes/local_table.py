@@ -46,7 +46,7 @@ from p2pnode.recipes.schema import (
     reason_to_leave_out,
 )
 from p2pnode.recipes.sheets import invalid_table
-from p2pnode.recipes.spellings import are_codes, index_of, meaning, merge_spellings
+from p2pnode.recipes.spellings import TRUTH_VALUES, are_codes, index_of, meaning, merge_spellings
 from p2pnode.recipes.table import NUMBER_MAX, Table, quote_all
 from p2pnode.recipes.total_rows import find_summaries, find_total_rows
 
@@ -313,7 +313,10 @@ class LocalTable:
     def _describe_unshared(
         self, description: TableDescription, totals: Mapping[str, Tensor]
     ) -> list[str]:
-        """Name the columns in which this member has none of the others' few categories."""
+        """Name the columns in which this member has none of the others' few categories.
+
+        Also name each word for true or false that counts as one of another language.
+        """
         notices = []
         sums = {name: total.flatten().tolist() for name, total in totals.items()}
         for column in description.columns:
@@ -329,6 +332,14 @@ class LocalTable:
                     f"warning: column {column.name!r} has {quote_all(list(own))} here, but "
                     f"{quote_all(others)} at the other members; if they mean the same, rename them"
                 )
+            names = {meaning(name): name for name in column.categories}
+            notices += [
+                f"in column {column.name!r}, {word!r} counts as {name!r}"
+                for word in own
+                if word.lower() in TRUTH_VALUES
+                and (name := names.get(meaning(word), word)).isalpha()
+                and name.lower() != word.lower()
+            ]
         return notices
 
     def _check_units(self, columns: Sequence[Column], whose: str) -> list[str]:

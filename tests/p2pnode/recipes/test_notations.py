@@ -287,7 +287,9 @@ def test_spellings_are_one_category_unless_a_site_has_both(ours, theirs, count, 
     assert len(ward.categories) == count
     for path in paths:
         assert len(set(ward.indexes(read_table(path))) - {-1}) == 2
-    assert not any(member.notices for member in members)
+    notices = [notice for member in members for notice in member.notices]
+    assert len(notices) == 2 * ("WAHR" in theirs)
+    assert all("counts as" in notice for notice in notices)
 
 
 def test_sites_without_a_common_category_are_told(tmp_path):
