@@ -104,6 +104,12 @@ def begin(*sites: Site, **options: Any) -> None:
     everywhere(partial(train, until=2), *sites)
 
 
+def shared_weights(site: Site) -> torch.Tensor:
+    """A script that resumes trains on without the fitted layer, which only these have."""
+    with site.swarm.shared():
+        return site.weights
+
+
 def end_well(*sites: Site) -> None:
     everywhere(finish, *sites)
     one_outcome(*sites)
@@ -193,7 +199,7 @@ def test_a_person_ends_the_wait_at_step_zero(ann: Site, bob: Site, kill: Kill) -
     wait_for(lambda: is_choosing(ann.directory), "the wait")
     command("proceed", "--data-dir", ann.directory)
     assert joining.result(COME_S).is_resumed
-    assert torch.equal(ann.weights, reached)
+    assert torch.equal(shared_weights(ann), reached)
 
 
 def test_a_new_identity_resets_nobody_but_another_name_does(ann: Site, bob: Site) -> None:
@@ -428,8 +434,8 @@ def test_a_finished_epoch_survives_a_kill_of_all(
     variances = ann.swarm.model[0].running_var.clone()
     kill(*sites)
     everywhere(partial(start, resume_step=STOP), *sites)
-    assert torch.equal(ann.weights, weights)
     with ann.swarm.shared():
+        assert torch.equal(ann.weights, weights)
         assert torch.equal(ann.swarm.model[0].running_var, variances)
 
 
@@ -450,7 +456,7 @@ def test_a_callbacks_checkpoint_survives_a_kill_of_all(ann: Site, bob: Site, kil
                     self.on_save()
 
             def on_save(self, *args: Any, **kwargs: Any) -> None:
-                weights[site].append(site.weights)
+                weights[site].append(shared_weights(site))
                 raise TimeoutError
 
         invitation = None if site is ann or resumes else invitation_of(ann.directory)
@@ -486,7 +492,7 @@ def test_short_epochs_write_updates_instead_of_checkpoints(
     weights = ann.weights
     kill(ann, bob)
     everywhere(partial(start, resume_step=STOP), ann, bob)
-    assert torch.equal(bob.weights, weights)
+    assert torch.equal(shared_weights(bob), weights)
 
 
 @pytest.mark.parametrize("keeps_weights", [False, True])
