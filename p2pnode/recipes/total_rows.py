@@ -67,7 +67,7 @@ def _find_sums(numbers: Floats, is_candidate: Mask, is_named: Mask) -> Mask:
         above = above + moments[counted:row].sum(axis=0)
         blocks = above - np.array([starts[0], *starts[-LEVELS_MAX:]])
         is_total[row] = _adds_up(numbers[row], blocks, is_named=bool(is_named[row]))
-        counted = row + is_total[row]
+        counted = int(row + is_total[row])
         starts += [above] if is_total[row] else []
     return is_total
 
