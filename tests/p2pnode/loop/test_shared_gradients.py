@@ -92,7 +92,7 @@ class Study:
             **self.arguments,
             **self.differences.get(site, {}),
         }
-        length = arguments["steps"] // self.epochs
+        length = (arguments["steps"] or 0) // self.epochs
         with p2pnode.join(model, **arguments) as swarm:
             for epoch in range(swarm.steps // length if length else self.epochs, self.epochs):
                 for _ in swarm.epoch(range(swarm.steps, (epoch + 1) * length)):
@@ -274,7 +274,7 @@ def test_steps_on_the_borrowed_shared_model_are_not_shared(tmp_path: Path) -> No
 
 
 def test_a_member_too_many_is_refused_even_if_it_only_evaluates(tmp_path: Path) -> None:
-    study = Study(members=4, plan=40, differences={4: {"steps": 0, "share_gradients": False}})
+    study = Study(members=4, plan=40, differences={4: {"steps": None, "share_gradients": False}})
 
     def script(machine: Machine) -> p2pnode.Outcome:
         config = machine.join_arguments["config"] | {"limits": "edge"}
@@ -395,7 +395,7 @@ def test_a_member_that_only_evaluates_gets_the_model_but_no_gradient(
     recipients = set()
     send = DelayedTransport.send
     monkeypatch.setattr(DelayedTransport, "send", record)
-    evaluates = {"steps": 0, "share_gradients": False}
+    evaluates = {"steps": None, "share_gradients": False}
     study = Study(plan=60, arguments={"min_members": 2}, differences={2: evaluates})
     study.run(tmp_path)
     assert len(recipients) == 2
@@ -497,7 +497,7 @@ def test_a_loop_whose_gradient_cannot_be_shared_is_refused(step: Step, tmp_path:
     ("arguments", "subject"),
     [
         ({"steps": math.inf}, "share_gradients"),
-        ({"steps": 0}, "share_gradients"),
+        ({"steps": None}, "share_gradients"),
         ({"samples": None}, "share_gradients"),
         ({"min_members": 11}, "share_gradients"),
         ({"share_gradients": "no"}, "share_gradients"),
