@@ -38,7 +38,7 @@ FIRST_PERIOD_S = 1.0
 
 
 def members_to_begin(limit: int, privacy: PrivacySpent | None) -> int:
-    """Return how many members begin aggregation, given the usual limit and the own budget."""
+    """Return how many members begin aggregation, given the usual limit and this budget."""
     is_short = privacy is not None and 0 < privacy.steps_max < SHORT_BUDGET_STEPS
     return limit * SHORT_BUDGET_MEMBERS_FACTOR if is_short else limit
 
