@@ -204,7 +204,7 @@ class LoopNode(Node):
                 peer = self._member.identity.peer
                 return StatisticsRecords(records=known.records, local_peer=peer)
             case ReportEvaluation(evaluation):
-                self._running.jobs.evaluator.record(evaluation)
+                self._running.jobs.evaluator.on_reported(evaluation)
         return None
 
     async def stop(self) -> None:

@@ -53,6 +53,7 @@ class Evaluator:
         self._progress = progress
         self._ledger_jobs = ledger_jobs
         self._post_event = post_event
+        self._reports = 0
         self._due_at = time.monotonic()
         self._due_if_idle_at = self._due_at  # An idle trainer is exempt from the time share.
         self._sets_pace = config.mode == "sparse" and config.cycle_s == CYCLE_S
@@ -97,12 +98,18 @@ class Evaluator:
 
     async def evaluate(self) -> Evaluation:
         """Evaluate the model now, and record the result. Raises `TrainerError`."""
+        reports = self._reports
         result = await self._trainer.ask(EvaluateModel())
-        self.record(result)
+        if self._reports == reports:  # Otherwise a newer result has overtaken this answer.
+            self._record(result)
         return result
 
-    def record(self, result: Evaluation) -> None:
-        """Make `result` the node's latest evaluation."""
+    def on_reported(self, result: Evaluation) -> None:
+        """Record a result that a training loop has sent unasked."""
+        self._reports += 1
+        self._record(result)
+
+    def _record(self, result: Evaluation) -> None:
         self._progress.metrics.record_evaluation(result)
         self.on_evaluated()
         if self.plateau_watch is not None:

@@ -10,8 +10,10 @@ from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 
 from p2pnode import ConfigError, Swarm
+from p2pnode.ipc.messages import Evaluation
 from p2pnode.loop.methods.evaluation import LocalEvaluation
-from tests.support.sites import Site, at_once
+from p2pnode.loop.sessions.session import LoopSession
+from tests.support.sites import Site, at_once, train_until
 from tests.support.sparse_loop import reported
 from tests.support.waiting import wait_for
 
@@ -78,3 +80,25 @@ def test_metrics_of_a_few_samples_stay_out_of_the_shared_status(ann: Site) -> No
             assert metrics["accuracy"] == 1
             assert bool(reported(swarm)) == (count == 5)
         swarm.close()
+
+
+@pytest.mark.realtime
+def test_the_latest_report_stays_although_an_older_answer_arrives_later(
+    ann: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = ann.join(math.inf)
+    swarm.report_evaluation(loss=2.0, count=8)
+    evaluate = LoopSession.evaluate
+    answers = []
+
+    def evaluate_slowly(session: LoopSession) -> Evaluation:
+        answers.append(evaluate(session))
+        time.sleep(1)  # simulates a thread that has lost the CPU
+        return answers[-1]
+
+    monkeypatch.setattr(LoopSession, "evaluate", evaluate_slowly)
+    train_until([ann], lambda: answers, "a periodic evaluation")
+    swarm.report_evaluation(loss=1.0, count=8)
+    time.sleep(2)  # in virtual time, until that answer has arrived
+    [own] = swarm.status().evaluation.members
+    assert own.metrics == {"loss": 1.0}
