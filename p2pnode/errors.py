@@ -247,6 +247,18 @@ class NodeStartedByImport(BaseException):
     """
 
 
+def disputed_labels(opt_out: str) -> ConfigError:
+    """Return the error for a conflict of labels that no majority decides."""
+    return ConfigError(
+        "this member's labels contradict another's, so the shared model would be worse than each "
+        "site's own",
+        "compare the classes in the warning `labels-differ`, and correct them at one site",
+        f"if they really differ, {opt_out}",
+        code=ErrorCode.SETUP_MISMATCH,
+        subject="labels",
+    )
+
+
 def invalid_value(subject: str, problem: str, *hints: str) -> ConfigError:
     """Return the error for an argument that the user has passed."""
     return ConfigError(

@@ -291,7 +291,7 @@ class CoreDriver:
                 self._on_effect(effect)
             case fx.GradientsGathered() | fx.RecipientsAdded() | fx.StatisticsPooled():
                 self._on_effect(effect)
-            case fx.RefitSettled():
+            case fx.RefitSettled() | fx.LabelsDisputed():
                 self._on_effect(effect)
             case fx.StoreRecord():
                 self._store_record(effect, parts)

@@ -31,6 +31,7 @@ from p2pnode.errors import (
     NotRunning,
     P2PNodeError,
     called_in_fork,
+    disputed_labels,
 )
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import Predict, ReadWeights, TrainerSettings, UseStatistics
@@ -67,7 +68,13 @@ from p2pnode.node.weights import (
     decode_weights,
     encode_inputs,
 )
-from p2pnode.protocols.api.effects import Effect, PaceChanged, SetupChecked, StatisticsPooled
+from p2pnode.protocols.api.effects import (
+    Effect,
+    LabelsDisputed,
+    PaceChanged,
+    SetupChecked,
+    StatisticsPooled,
+)
 from p2pnode.protocols.api.events import BandwidthAllowed, SetupMeasured
 from p2pnode.protocols.api.jobs import PooledStatistics, Request
 from p2pnode.protocols.api.phases import Phase
@@ -316,6 +323,7 @@ class Node:
             ConfigError: The node has stopped by itself, because its learning rate or the scale of
                 its inputs differs tenfold from the run's, or a class has another label. Methods
                 that need a running node then raise the same error, with the code `SETUP_MISMATCH`.
+                It also stops with that code if its labels contradict another member's.
             P2PNodeError: A planned run has ended, but its final model could not be saved.
         """
         await self._wind_down()
@@ -468,6 +476,9 @@ class Node:
                     samples = self.config.data_dir / SAMPLES_FILE
                     repair += f", without {samples} if the stored samples are wrong"
                 self._refusal = setup_mismatch(difference, repair=repair, opt_out=opt_out)
+                self._stop_early()
+            case LabelsDisputed():
+                self._failure = disputed_labels("set sparse.check_labels = false")
                 self._stop_early()
 
     async def _use_statistics(self, parts: Components, statistics: PooledStatistics) -> None:

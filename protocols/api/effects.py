@@ -261,6 +261,11 @@ class SetupChecked:
 
 
 @dataclass(frozen=True, slots=True)
+class LabelsDisputed:
+    """The check of labels has become `LabelCheck.DISPUTED`, so the member must stop training."""
+
+
+@dataclass(frozen=True, slots=True)
 class RefitSettled:
     """The answer to `RefitWanted`: the trainer serves the result, if there is any."""
 
@@ -283,6 +288,7 @@ Effect = (
     | GradientsGathered
     | RecipientsAdded
     | SetupChecked
+    | LabelsDisputed
     | RefitSettled
     | StoreRecord
     | AppendLedger

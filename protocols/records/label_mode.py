@@ -9,7 +9,7 @@ another's updates, so all still hold one model. A wrong majority, or two liars, 
 honest member.
 
 Without a majority, or with shared gradients, dropping rounds is no remedy. A conflict that shows in
-two windows in a row is then *disputed*, and a script stops.
+two windows in a row is then *disputed*, and the member stops.
 """
 
 import math
@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from itertools import combinations
 from typing import Annotated, ClassVar
 
+from p2pnode.protocols.api.effects import LabelsDisputed
 from p2pnode.protocols.api.events import AcceptChange, Event, StepsTaken
 from p2pnode.protocols.api.jobs import LABEL_WINDOWS, ClassMeans, LabelCheck
 from p2pnode.protocols.api.turn import Turn
@@ -115,7 +116,7 @@ class LabelMode(RecordStore[LabelRecord]):
                     self._publish(means, turn.now)
             case AcceptChange():
                 self._is_accepted |= self._me in self._outvoted or self._disputed_since < math.inf
-        self._state_check()
+        self._announce_check(turn)
 
     def _publish(self, means: ClassMeans, now: float) -> None:
         self._sees_labels = bool(means.summary)
@@ -134,7 +135,7 @@ class LabelMode(RecordStore[LabelRecord]):
 
     def on_received(self, record: LabelRecord, turn: Turn) -> None:
         self._compare()
-        self._state_check()
+        self._announce_check(turn)
 
     def forget(self, author: PeerId) -> None:
         super().forget(author)
@@ -144,6 +145,12 @@ class LabelMode(RecordStore[LabelRecord]):
     @property
     def _summarizes(self) -> bool:
         return self._settings.summarizes and self._model.pace.members <= MEMBERS_MAX
+
+    def _announce_check(self, turn: Turn) -> None:
+        earlier = self._model.label_check
+        self._state_check()
+        if self._model.label_check is LabelCheck.DISPUTED is not earlier:
+            turn.add(LabelsDisputed())
 
     def _state_check(self) -> None:
         check = LabelCheck.ON if self._summarizes else LabelCheck.OFF

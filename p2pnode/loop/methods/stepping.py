@@ -7,7 +7,7 @@ from enum import IntEnum, auto
 
 from torch import Tensor
 
-from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, with_hints
+from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, disputed_labels, with_hints
 from p2pnode.ipc.calls import ReportEvaluation
 from p2pnode.ipc.statistics import COUNT_MIN, StatisticsDisclosure
 from p2pnode.learning.digest import weights_digest
@@ -185,14 +185,7 @@ class Stepper:
             return
         self._averages.on_step(shared_loads=self._swap.loads)
         if node.terms.label_check is LabelCheck.DISPUTED:
-            raise ConfigError(
-                "this member's labels contradict another's, so the shared model would be worse "
-                "than each site's own",
-                "compare the classes in the warning `labels-differ`, and correct them at one site",
-                'if they really differ, pass config={"sparse.check_labels": False}',
-                code=ErrorCode.SETUP_MISMATCH,
-                subject="labels",
-            )
+            raise disputed_labels('pass config={"sparse.check_labels": False}')
 
     def mean[T](self, value: T, weight: float, *, caller: str) -> T:
         """See `Swarm.mean`. Only the calls of the same `caller` match."""

@@ -19,6 +19,7 @@ from p2pnode.errors import ErrorCode
 from p2pnode.node.daemon import run_daemon
 from p2pnode.node.startup import trainer_setup
 from p2pnode.node.trainers.supervisor import TrainerSupervisor
+from p2pnode.status.node import NodeState
 from p2pnode.storage.directory import SAMPLES_FILE
 from tests.support.errors import raises
 from tests.support.sensors import feed, readings, sensor_task
@@ -189,6 +190,11 @@ def test_members_see_each_others_scores_and_a_lack_of_progress(
     assert NO_PROGRESS in capfd.readouterr().err
 
 
+def flipped_task(shard: Shard) -> Task:
+    data = (INPUTS, 1 - LABELS)
+    return Task(network(), data, data, cross_entropy, partial(torch.optim.SGD, lr=0.1))
+
+
 def make_task(shard: Shard, rate: float = 0.1, scale: float = 1.0, is_odd: bool = False) -> Task:
     optimizer = partial(torch.optim.SGD, lr=rate)
     inputs = scale * INPUTS
@@ -222,6 +228,18 @@ async def test_a_refused_daemon_exits_unless_it_overrides(
         ):
             await until(lambda: ann.status().contributors)
             await until(lambda: not has_alert(ann, AlertCode.MEMBER_REFUSED))
+
+
+async def test_two_daemons_with_conflicting_labels_stop(tmp_path: Path) -> None:
+    plan = {"steps": 2000, "min_members": 2}
+    ann = Node(config_of(tmp_path / "ann", **plan), make_task, trainer=ThreadedTrainer)
+    with raises(ErrorCode.SETUP_MISMATCH, "labels"):
+        async with ann:
+            config = config_of(tmp_path / "bob", ann, task=f"{__name__}:flipped_task", **plan)
+            with raises(ErrorCode.SETUP_MISMATCH, "labels"):
+                async with asyncio.timeout(COME_S):
+                    await run_daemon(config)
+            await until(lambda: ann.state is NodeState.STOPPED)
 
 
 async def test_a_device_is_refused_once_it_has_samples(tmp_path: Path) -> None:
