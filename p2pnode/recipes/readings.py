@@ -28,6 +28,7 @@ _SPACE = "[ \u00a0\u202f'\u2019]"  # French and Swiss thousands separators.
 _WITH_SPACES = f"[+-]?[1-9][0-9]{{0,2}}({_SPACE}[0-9]{{3}})+([.,][0-9]*)?"
 # Around a number, as in "$12.50", "< 0.5", "3+" or "40 %".
 _DECORATION = r"^[<>≤≥~]=?|[$€£¥₹] ?|[%+]$"
+_NEGATIVE = r"^\(([0-9][0-9., ]*)\)$|^([0-9][0-9.,]*)-$"  # In accounts: "(4.00)" or "4,00-".
 
 _TIME = "(,? [0-9].*|T[0-9].*)?"
 _ISO_DATE = "[0-9]{4}[-/.][0-9]{1,2}[-/.][0-9]{1,2}"
@@ -77,6 +78,7 @@ def number_text(cells: Any) -> Any:
     """Return cells without what surrounds a number. A missing value is empty."""
     text = cells.str.lower().str.replace("−", "-", regex=False)
     text = text.str.replace(_DECORATION, "", regex=True).str.strip()
+    text = text.str.replace(_NEGATIVE, r"-\1\2", regex=True)
     if (is_grouped := text.str.fullmatch(_WITH_SPACES)).any():
         text = text.mask(is_grouped, text.str.replace(_SPACE, "", regex=True))
     if (is_truth := text.isin(TRUTH_VALUES)).any():

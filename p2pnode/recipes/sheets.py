@@ -4,6 +4,7 @@ Every row keeps its line, so that an error can name it. That is why CSV is split
 library: pandas pads short rows silently and doesn't report line numbers.
 """
 
+import codecs
 import csv
 import io
 import re
@@ -67,6 +68,8 @@ def split_csv(content: bytes, name: str, names: Collection[str]) -> Sheet:
     check_packages("bs4", extra="train")
     from bs4.dammit import UnicodeDammit
 
+    if not content.removeprefix(codecs.BOM_UTF8):  # It would log a warning.
+        return Sheet(rows={})
     decoded = UnicodeDammit(content, user_encodings=["utf-8", "cp1252"])
     text = unicodedata.normalize("NFC", decoded.unicode_markup or "")
     if "\0" in text:
@@ -153,7 +156,20 @@ def _read_sheet(worksheet: Any) -> Sheet:
     width = max(map(len, rows.values()), default=0)
     for row in rows.values():
         row += [""] * (width - len(row))
+    for column, first, _, last in _merged_ranges(worksheet):  # A value counts for each of its rows.
+        if first in rows and column <= width:
+            for line in filter(rows.__contains__, range(first + 1, last + 1)):
+                rows[line][column - 1] = rows[first][column - 1]
     return Sheet(rows=rows, texts=texts)
+
+
+def _merged_ranges(worksheet: Any) -> list[tuple[int, int, int, int]]:
+    """openpyxl lists them only if it keeps all cells, which takes 500 bytes for each."""
+    from openpyxl.utils import range_boundaries
+
+    with worksheet._get_source() as source:
+        ranges = re.findall(rb'<(?:\w+:)?mergeCell ref="([A-Z0-9:]+)"', source.read())
+    return [range_boundaries(each.decode()) for each in ranges]
 
 
 def _text_of(cell: Any) -> str:

@@ -223,6 +223,29 @@ def test_subtotals_and_their_total_are_found(name):
     assert np.flatnonzero(find_total_rows(read_frame(frame))).tolist() == [10, 21, 32, 43, 44]
 
 
+@pytest.mark.parametrize("has_total", [False, True])
+def test_subtotals_that_are_listed_at_the_end_are_found(has_total):
+    rows = shops(random.Random(0))
+    listed = [with_total(rows[first::3], f"Total {'NSW'[first]}")[-1] for first in range(3)]
+    listed += with_total(rows)[-1:] * has_total
+    frame = pandas.DataFrame(rows + listed, columns=HEADER)
+    found = np.flatnonzero(find_total_rows(read_frame(frame)))
+    assert found.tolist() == list(range(40, len(frame)))
+
+
+def test_a_merged_cell_counts_for_each_of_its_rows(tmp_path):
+    frame = pandas.DataFrame({"ward": list("aaabb"), "bed": range(5), "days": [3, 1, 4, 1, 5]})
+    frame.set_index(["ward", "bed"]).to_excel(tmp_path / "a.xlsx")
+    assert read_table(tmp_path / "a.xlsx").cells.to_numpy().tolist() == [
+        list(map(str, row)) for row in frame.to_numpy()
+    ]
+
+
+def test_reads_negative_numbers_as_accounts_write_them():
+    table = read_frame({"balance": ["(4.00)", "($1,200.50)", "7.25-", "3.5", "-"]})
+    np.testing.assert_equal(table.numbers("balance"), [-4, -1200.5, -7.25, 3.5, np.nan])
+
+
 def test_examples_with_such_a_name_stay_unless_it_is_the_last(tmp_path):
     rows = shops(random.Random(0))
     for row in rows[5:20:3]:
