@@ -204,6 +204,8 @@ class Epochs:
         member = self._member
         member.check_not_evaluating("epoch")
         member.check_not_forked("epoch")
+        if not self._has_trained and member.has_local_weights:
+            self._check_nothing_loaded()
         self.settle()
         if self._is_unfinished:
             self._warn_once(EPOCH_UNFINISHED)
@@ -216,6 +218,19 @@ class Epochs:
         self._swap.release()
         self._number += 1
         return self._number
+
+    def _check_nothing_loaded(self) -> None:
+        """The difference would count as training, and no earlier round shows it to be too large."""
+        loads = self._member.loads
+        loads.check()
+        if loads.has_other_values and self._member.arguments.trains:
+            raise ConfigError(
+                "the model's weights have changed since join(), which would undo the other "
+                "members' training",
+                "load or initialize the weights before join(); a run that resumes has its own",
+                code=ErrorCode.MISPLACED_CALL,
+                subject="weights",
+            )
 
     def begin_batch(self, *, is_last: bool) -> None:
         """Record that the loop gets a batch of a loader with a length."""

@@ -21,10 +21,12 @@ class LoadWatch(StepHook):
 
     Attributes:
         has_loaded: Whether a `check` since the last step has found a change.
+        has_other_values: Whether that change shows in the values, and not only in a counter.
     """
 
     def __init__(self, model: nn.Module, names: Collection[str]) -> None:
         self.has_loaded = False
+        self.has_other_values = False
         self._model = model
         self._names = names
         self._find_parameters()
@@ -45,6 +47,7 @@ class LoadWatch(StepHook):
     def on_step(self) -> None:
         """Take the current weights as the result of training."""
         self.has_loaded = False
+        self.has_other_values = False
         self.accept()
 
     def accept(self) -> None:
@@ -65,6 +68,7 @@ class LoadWatch(StepHook):
         is_rewritten = len(samples) == len(self._samples) and any(
             map(_differ, self._samples, samples, strict=True)
         )
+        self.has_other_values |= is_rewritten
         self.has_loaded |= is_replaced or is_rewritten or self._read_versions() != self._versions
 
     def close(self) -> None:

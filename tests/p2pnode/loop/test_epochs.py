@@ -127,6 +127,20 @@ def test_the_next_epoch_continues_from_the_local_weights_unless_they_were_change
     at_once(partial(script, ann), partial(script, bob))
 
 
+def test_weights_that_are_loaded_after_join_are_refused_unless_they_are_the_same(ann: Site) -> None:
+    swarm = ann.join(EPOCHS * len(loader_of(ann)))
+    swarm.model.load_state_dict(copy.deepcopy(swarm.model.state_dict()))
+    next(iter(swarm.epoch(loader_of(ann))))
+    swarm.model.load_state_dict(
+        {name: 0.9 * value for name, value in swarm.model.state_dict().items()}
+    )
+    with swarm.shared():
+        assert ann.loss > 0
+    with raises(ErrorCode.MISPLACED_CALL, "weights"):
+        train_on(ann, swarm.epoch(loader_of(ann)))
+    assert swarm.steps == 0
+
+
 def test_an_epoch_looks_like_its_loader_and_does_not_wait_in_an_open_ended_run(
     ann: Site, bob: Site, capsys: Captured
 ) -> None:
