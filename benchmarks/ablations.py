@@ -6,7 +6,7 @@ A score is the worst member's accuracy in percent.
 
 import math
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from statistics import fmean
@@ -26,10 +26,11 @@ from benchmarks.workloads.lists import epochs, harm, long_runs, short
 from benchmarks.workloads.member import Start
 from benchmarks.workloads.study import one_site
 from benchmarks.workloads.workload import Workload
-from p2pnode.protocols.sparse.outer_step import OuterStep
-from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.learning.sparse.vote import DriftVote
+from p2pnode.protocols.sparse.summary import SwarmView
 
 OUTER = "p2pnode.protocols.sparse.outer_step"
+SUMMARY = "p2pnode.protocols.sparse.summary"
 DRIFT = "p2pnode.protocols.sparse.drift"
 MOMENTUM = "p2pnode.protocols.sparse.momentum"
 HOOK = "p2pnode.learning.hooks.optimizer_hook"
@@ -147,8 +148,8 @@ def _always(value: object) -> property:
     return property(lambda _: value, lambda *_: None)
 
 
-def _has_one_vote(rule: OuterStep, peers: Collection[PeerId], *, votes: bool) -> bool:
-    return bool(peers) and (votes or any(rule.header_of(peer).votes for peer in peers))
+def _has_one_vote(vote: DriftVote, swarm: SwarmView) -> bool:
+    return swarm.peers > 0 and vote.votes + swarm.votes > 0
 
 
 _transformer = _scripts(speed_up.TRANSFORMER)
@@ -167,10 +168,10 @@ ABLATIONS = {
     "amplification": Ablation(_drawn(68), f"{HOOK}.AMPLIFICATION_MAX", 1e9),
     "newcomer": Ablation(_drawn(182), f"{STEPS}.NEWCOMER_WARMUP_STEPS", 1),
     "crowd-release": Ablation(_hundred_start, f"{OUTER}.CROWD_UPDATES", 0),
-    "speed": Ablation(_scripts(harm.HONEST["unequal"]), f"{OUTER}.SPEED_RATIO_MAX", 1.0),
+    "speed": Ablation(_scripts(harm.HONEST["unequal"]), f"{SUMMARY}.SPEED_RATIO_MAX", 1.0),
     "brief-plan": Ablation(_few_steps, f"{OUTER}.is_brief", lambda _: False),
     "share-limit": Ablation(_one_slow, f"{OUTER}.CORRECTED_SHARE_MAX", math.inf),
-    "gradient-scale": Ablation(_disjoint, f"{OUTER}.SCALE_RATIO_MAX", 1.0),
+    "gradient-scale": Ablation(_disjoint, f"{SUMMARY}.SCALE_RATIO_MAX", 1.0),
     "steadiness": Ablation(_lenet, f"{OUTER}.DAMPING_MIN", 1.0, minutes=20),
     "first-stride": Ablation(_lenet, f"{OUTER}.OuterStep.has_corrected", _always(True), minutes=20),
     "cooldown": Ablation(_scripts(TWO_CLASSES), f"{OUTER}.COOLDOWN_FRACTION", 1e-9),
@@ -181,7 +182,7 @@ ABLATIONS = {
     "uncorrected": Ablation(_scripts(OTHER_OPTIMIZER), f"{DRIFT}._Plan.uncorrected", _always(())),
     "round-growth": Ablation(_suddenly_slow, f"{VOTE}.ROUND_GROWTH_MAX", math.inf),
     "crowd-vote": Ablation(_tiny_shards, f"{VOTE}.CROWD_MEMBERS_MIN", math.inf),
-    "pair-votes": Ablation(_scripts(TEXT_PAIR), f"{OUTER}.OuterStep.has_quorum", _has_one_vote),
+    "pair-votes": Ablation(_scripts(TEXT_PAIR), f"{VOTE}.DriftVote._has_quorum", _has_one_vote),
     "lasting-vote": Ablation(_restarts, f"{VOTE}.DriftVote._has_different_data", _always(False)),
 }
 

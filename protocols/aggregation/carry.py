@@ -1,30 +1,18 @@
 """Add up parts, and compress their sum again with error feedback.
 
 The *carry* holds all that a member has received or contributed, and not sent on yet. It belongs to
-the node, so a busy or resting trainer delays nobody. A node has no torch, so this repeats
-`sparse.quantization` in NumPy. It knows no tensors, and scales whole blocks instead. Only the
-aggregator's entries enter a sum, so these floats need not agree between machines.
+the node, so a busy or resting trainer delays nobody. It knows no tensors, and scales whole blocks
+instead. Only the aggregator's entries enter a sum, so these floats need not agree between machines.
 """
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode.protocols.sparse.code import (
-    COMPRESSION_RATIO,
-    LEVELS,
-    NEGATIVE,
-    ROW,
-    SparseCode,
-    UpdateHeader,
-)
+from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
+from p2pnode.protocols.sparse.quantization import EntryScales, dequantize, quantize, scales_of
 from p2pnode.protocols.sparse.scales import Scale, scales_within
 
-# The carry holds at most this many of the largest allowed values. So one hostile part can't make
-# the scales of many later updates grow.
-VALUES_MAX = 2
 CHUNK_ENTRIES = 32  # Bounds the temporary arrays.
-_ROWS = np.arange(1, COMPRESSION_RATIO + 1, dtype=np.uint8)[:, None]
-_LEVELS = LEVELS.astype(np.float32)
 
 Values = NDArray[np.float32]
 
@@ -56,66 +44,45 @@ class Carry:
             self._values *= factor
 
     def add(self, first: int, codes: bytes) -> None:
-        """Add valid entries for the slices from `first` on."""
+        """Add valid entries for the slices from `first` on.
+
+        An honest part is within `shift_max`. So the limit on its values loses nothing, and keeps
+        one hostile part from making the scales of many later updates grow.
+        """
         code = self._code
-        limit = float(VALUES_MAX * code.value_max << self.shift_max)
+        limit = code.value_max << self.shift_max
         for offset in range(0, len(codes) // code.entry_bytes, CHUNK_ENTRIES):
             chunk = codes[offset * code.entry_bytes : (offset + CHUNK_ENTRIES) * code.entry_bytes]
-            decoded = _decode(code, chunk)
-            values = self._slices(first + offset, len(decoded))
-            np.clip(values + decoded, -limit, limit, out=values)
+            decoded = dequantize(code, code.blocks_of(chunk), scales_of(code, chunk))
+            values = self._slices(first + offset, len(decoded) // code.length)
+            values += decoded.astype(np.float32).clip(-limit, limit)
 
     def take(self, header: UpdateHeader, first: int = 0) -> bytes:
         """Return entries for the slices from `first` to the last, and keep what they leave out."""
+        code = self._code
         chunks = []
-        for start in range(first, self._code.slices, CHUNK_ENTRIES):
+        for start in range(first, code.slices, CHUNK_ENTRIES):
             values = self._slices(start, CHUNK_ENTRIES)
-            chunks.append(_encode(self._code, values, header, self.shift_max))
-            values -= _decode(self._code, chunks[-1])
+            scales = self._choose_scales(values)
+            blocks = quantize(code, values.copy(), scales, factor=1.0)
+            values -= dequantize(code, blocks, scales)
+            chunks.append(code.entries(header, blocks, scales))
         return b"".join(chunks)
 
-    def _slices(self, first: int, count: int) -> Values:
-        """Return a view, shape (entries, blocks, rows, columns)."""
+    def _choose_scales(self, values: Values) -> EntryScales:
+        """Return the smallest scale for each block, as far as `shift_max` allows."""
         code = self._code
+        peaks = np.abs(values).reshape(-1, code.blocks, code.length // code.blocks).max(2)
+        shifts = np.frexp(peaks / (code.value_max + 1))[1].clip(0, self.shift_max)
+        starts = range(0, code.length, code.length // code.blocks)
+        return [
+            scales_within(list(map(Scale, starts, entry_shifts, strict=True)), 0, code.length)
+            for entry_shifts in (shifts.tolist() if shifts.any() else ())
+        ]
+
+    def _slices(self, first: int, count: int) -> Values:
+        """Return a flat view."""
+        length = self._code.length
         if self._values is None:
-            shape = (code.slices, code.blocks, COMPRESSION_RATIO, code.columns)
-            self._values = np.zeros(shape, np.float32)
-        return self._values[first : first + count]
-
-
-def _decode(code: SparseCode, codes: bytes) -> Values:
-    blocks = code.blocks_of(codes)
-    columns = blocks[:, :, None, 1:]
-    halves = np.concatenate([columns, columns >> 4], axis=3)
-    levels = _LEVELS[blocks[:, :, None, :1]]
-    values: Values = ((halves & ROW) == _ROWS) * np.where(halves & NEGATIVE, -levels, levels)
-    if code.largest_shift(codes):
-        for entry, scales in zip(values.reshape(len(values), -1), code.scales(codes), strict=True):
-            previous = 0
-            for start, shift in scales:
-                entry[start:] *= 2.0 ** (shift - previous)
-                previous = shift
-    return values
-
-
-def _encode(code: SparseCode, values: Values, header: UpdateHeader, shift_max: int) -> bytes:
-    """Keep the largest value of each column, rounded to its block's level or to zero."""
-    rows = np.abs(values).argmax(2, keepdims=True)
-    largest = np.take_along_axis(values, rows, axis=2)[:, :, 0]
-    sizes = np.abs(largest)
-    shifts = np.frexp(sizes.max(2, keepdims=True) / (code.value_max + 1))[1].clip(0, shift_max)
-    sizes = np.ldexp(sizes, -shifts).clip(max=code.value_max)
-
-    means = np.square(sizes).sum(2, keepdims=True) / sizes.sum(2, keepdims=True).clip(min=1)
-    levels = (8 * np.log2(means.clip(min=1))).round().clip(max=code.levels - 1).astype(np.uint8)
-    halves = (rows[:, :, 0] + 1 + NEGATIVE * (largest < 0)).astype(np.uint8)
-    halves *= sizes > 0.5 * _LEVELS[levels].clip(min=1)
-    low, high = np.split(halves, 2, axis=2)
-    blocks = np.concatenate([levels, low | high << 4], axis=2)
-
-    starts = range(0, code.length, code.length // code.blocks)
-    scales = [
-        scales_within(list(map(Scale, starts, entry_shifts, strict=False)), 0, code.length)
-        for entry_shifts in (shifts[:, :, 0].tolist() if shifts.any() else ())
-    ]
-    return code.entries(header, blocks, scales)
+            self._values = np.zeros(self._code.slices * length, np.float32)
+        return self._values[first * length : (first + count) * length]

@@ -136,7 +136,7 @@ class Aggregation:
 
         self._samples = context.samples
         self._header: UpdateHeader | None = None  # Of the trainer's latest part.
-        self._steps = 0  # Of its last part but one.
+        self._steps = 0  # Of its previous part.
         self._news = Totals()  # What its parts add since this member's last answer.
         self._variates = LostVariates()
         self._requests = 0  # For a part of the trainer.
@@ -359,7 +359,7 @@ class Aggregation:
 
     @property
     def _own_growth(self) -> Growth:
-        """Starting small is always allowed."""
+        """After a change of the log, this is the lowest limit, which every receiver accepts."""
         log, position, growth = self._growth
         is_current = (log, position) == (self._ledger.own_log, self._ledger.next_position)
         return growth if is_current else Growth()
@@ -407,6 +407,7 @@ class Aggregation:
             poll=self._requests,
             is_wanted=self._is_request_valid,
             lost_weight=self._variates.lost_weight,
+            shift_max=self._convergecast.carry.shift_max,
         )
         training.follow_aggregation(
             aggregated if self._is_on else None, election.live_until, is_needed=self._is_needed

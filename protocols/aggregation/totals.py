@@ -11,6 +11,7 @@ from typing import Any
 
 from p2pnode.protocols.api.jobs import Aggregated
 from p2pnode.protocols.sparse.code import UpdateHeader
+from p2pnode.protocols.sparse.summary import SCALE_RATIO_MAX
 from p2pnode.protocols.wire.fields import malformed
 from p2pnode.protocols.wire.limits import STEPS_MAX
 
@@ -23,7 +24,6 @@ AMOUNT_MAX = 2.0**100
 # can't make the mean grow without bound (Huber 1964, by iteration).
 # A malicious member can.
 MEAN_RATIO_MAX = 2.0
-SCALE_RATIO_MAX = 4.0  # As in `outer_step`, whose shares would otherwise add up to more than 1.
 
 
 @dataclass(frozen=True, slots=True)

@@ -254,7 +254,7 @@ class StepsTaken:
         class_means: At the end of a window.
         poll: The `Aggregated.poll` that `codes` answers, or 0. If so, they are a whole update, and
             are neither in the sum nor in the log.
-        has_new_variate: True if that update is the first of a control variate.
+        has_new_variate: True if `codes` is of the first update of a control variate.
         refit_obstacle: Why the trainer would send no sums for a refit, or None if unknown.
         prefers_kept: True if an earlier model that the trainer has kept is the better one.
         may_compare: True if the trainer can compare the shared model with a kept one.
@@ -303,6 +303,7 @@ class Aggregated:
         samples: Those of all of them.
         votes: True if any of them votes to correct drift.
         lost_weight: The total weight of the control variates that were lost since the node's start.
+        shift_max: The largest scale that an update may have; see `sparse.scales`.
     """
 
     poll: int = 0
@@ -315,6 +316,7 @@ class Aggregated:
     stride: float = 0.0
     votes: bool = False
     lost_weight: float = 0.0
+    shift_max: int = 1
 
     @property
     def usual_samples(self) -> int:
@@ -361,6 +363,11 @@ class Terms:
     accepted_changes: int = 0
     label_check: LabelCheck = LabelCheck.OFF
     aggregated: Aggregated | None = None
+
+    @property
+    def polled(self) -> Aggregated:
+        """Like `aggregated`, but with no poll and no members if there is none."""
+        return self.aggregated or Aggregated()
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,7 @@ Reading order:
 1. Publishing and applying updates: `model`.
 2. How much to publish, and how often: `outer_step`, `momentum`, `sync_interval`.
    If members' data differ: `drift`.
+   What those know of the other members: `summary`, `from_headers`, `from_totals`.
 3. Compression: `code`, `scales`, `quantization`.
 4. When an author drops a round: `stride`.
 

@@ -23,7 +23,6 @@ Douillard et al. 2023 (DiLoCo), arXiv 2311.08105.
 """
 
 import math
-from collections.abc import Sequence
 
 from p2pnode.protocols.sparse.model import Lead
 
@@ -61,7 +60,7 @@ class OuterMomentum:
         *,
         steps: int,
         swarm_steps: float,
-        weights: Sequence[float],
+        effective_members: float,
         distance: float,
         moves_norm: float,
     ) -> Lead:
@@ -70,13 +69,12 @@ class OuterMomentum:
         Args:
             steps: This member's steps in that update. Its next round is expected to be as long.
             swarm_steps: Those behind all updates since its last, each times its author's share.
-            weights: The averaging weights of all members.
+            effective_members: See `SwarmSummary`.
             distance: How far those steps of this member have moved its model.
             moves_norm: The length of the shared model's recent moves, at the same parameters.
         """
         self._all_steps += swarm_steps
         self._remembered_steps += swarm_steps
-        effective_members = 1 / sum(weight**2 for weight in weights)
         full_gain = min(GAIN_MAX, effective_members) ** self._exponent
         momentum = (1 - 1 / full_gain) * min(1.0, self._all_steps / WARMUP_STEPS)
         self.gain = 1 / (1 - momentum)

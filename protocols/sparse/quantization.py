@@ -2,26 +2,35 @@
 
 Only blocks cross between the host and the device. Decoding uses no floating-point operation, so
 every device gets the same integers (S6). See `code` for the layout.
+
+A trainer passes torch tensors. A node has no torch, and passes NumPy arrays for the sums of
+in-network aggregation. So this uses only what both libraries spell alike.
 """
 
+import sys
 from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import pairwise
+from typing import TYPE_CHECKING, Any
 
-import torch
-from torch import Tensor
-from torch.nn.functional import pad
+import numpy as np
+from numpy.typing import NDArray
 
 from p2pnode.protocols.sparse.code import COMPRESSION_RATIO, LEVELS, NEGATIVE, ROW, SparseCode
 from p2pnode.protocols.sparse.scales import Scale, largest_shift
-from p2pnode.protocols.spsa.sums import INT32_MAX
+
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor
+
+INT32_MAX = np.iinfo(np.int32).max
 
 EntryScales = Sequence[Sequence[Scale]]  # Those of each entry, or nothing if no entry has any.
 
 
-def quantize(
-    code: SparseCode, changes: Tensor, scales: EntryScales = (), *, factor: float
-) -> Tensor:
+def quantize[A: (Tensor, NDArray[Any])](
+    code: SparseCode, changes: A, scales: EntryScales = (), *, factor: float
+) -> A:
     """Keep the largest change of each column, rounded to its block's level or to zero.
 
     Args:
@@ -33,52 +42,73 @@ def quantize(
     Returns:
         The uint8 blocks, shape (entries, blocks, 1 + columns / 2), on the same device.
     """
-    levels, rows = _tables(changes.device)
+    xp = _library_of(changes)
+    levels, rows = _tables(xp, changes.device)
     if padding := -len(changes) % code.length:
-        changes = pad(changes, (0, padding))
+        zeros = xp.zeros(padding, dtype=changes.dtype, device=changes.device)
+        changes = xp.concatenate([changes, zeros])
     for where, shift in _scaled_ranges(code, scales):
-        changes[where].mul_(2.0**-shift)
+        changes[where] *= 2.0**-shift
 
     # Each value carries its row in its lowest bits, which is far faster than an argmax.
-    matrices = changes.view(-1, code.blocks, COMPRESSION_RATIO, code.columns)
-    matrices.view(torch.int32).bitwise_and_(~ROW).bitwise_or_(rows)
-    highest = matrices.amax(2)
-    largest = torch.maximum(highest, matrices.amin(2).neg_())
-    halves = (largest.view(torch.int32) & ROW).to(torch.uint8)
-    halves.add_((largest > highest).to(torch.uint8), alpha=NEGATIVE)
+    matrices = changes.reshape(-1, code.blocks, COMPRESSION_RATIO, code.columns)
+    bits = matrices.view(xp.int32)
+    bits &= ~ROW
+    bits |= rows
+    highest = xp.amax(matrices, 2)
+    largest = xp.maximum(highest, -xp.amin(matrices, 2))
+    halves = xp.asarray(largest.view(xp.int32) & ROW, dtype=xp.uint8)
+    halves += NEGATIVE * (largest > highest).view(xp.uint8)
 
     # The mean, weighted by size, follows the few large values of a block that is mostly still.
-    sizes = largest.mul_(factor).clamp_(max=code.value_max)
-    means = sizes.square().sum(2, keepdim=True) / sizes.sum(2, keepdim=True).clamp_(min=1.0)
-    level = means.clamp_(min=1.0).log2_().mul_(8).round_().clamp_(max=code.levels - 1).long()
-    halves.mul_(sizes > levels[level].clamp_(min=1).float().mul_(0.5))
-    low, high = halves.chunk(2, dim=2)
-    return torch.cat([level.to(torch.uint8), low | high << 4], dim=2)
+    largest *= factor
+    sizes = xp.clip(largest, None, code.value_max, out=largest)
+    means = xp.square(sizes).sum(2, keepdims=True) / sizes.sum(2, keepdims=True).clip(min=1.0)
+    level = (8 * xp.log2(means.clip(min=1.0))).round().clip(max=code.levels - 1)
+    chosen = levels[xp.asarray(level, dtype=xp.int64)]
+    halves *= sizes > 0.5 * xp.asarray(chosen.clip(min=1), dtype=xp.float32)
+    middle = code.columns // 2
+    packed = halves[:, :, :middle] | halves[:, :, middle:] << 4
+    blocks: A = xp.concatenate([xp.asarray(level, dtype=xp.uint8), packed], 2)
+    return blocks
 
 
-def dequantize(code: SparseCode, blocks: Tensor, scales: EntryScales = ()) -> Tensor:
+def dequantize[A: (Tensor, NDArray[Any])](
+    code: SparseCode, blocks: A, scales: EntryScales = ()
+) -> A:
     """Return the values of blocks, in units of 2^-24: int32, or int64 if their scales need that.
 
     The result has shape (entries * code.length,), so it includes the padding.
     """
-    levels, rows = _tables(blocks.device)
+    xp = _library_of(blocks)
+    levels, rows = _tables(xp, blocks.device)
     columns = blocks[:, :, None, 1:]
-    halves = torch.cat([columns, columns >> 4], dim=3).int()
-    signs = 1 - ((halves & NEGATIVE) >> 2)
-    signed_levels = signs.mul_(levels[blocks[:, :, None, :1].long()])
-    is_chosen = ((halves & ROW) ^ rows).eq_(0)  # As int32, because booleans are slow on a CPU.
-    values = is_chosen.mul_(signed_levels).view(-1)
+    halves = xp.asarray(xp.concatenate([columns, columns >> 4], 3), dtype=xp.int32)
+    signed_levels = 1 - ((halves & NEGATIVE) >> 2)
+    signed_levels *= levels[xp.asarray(blocks[:, :, None, :1], dtype=xp.int64)]
+    matrices = (halves & ROW) ^ rows
+    # The result stays int32, because booleans are slow on a CPU.
+    (np.equal if xp is np else xp.eq)(matrices, 0, out=matrices)
+    matrices *= signed_levels
+    values: A = matrices.reshape(-1)
     if code.value_max << max(map(largest_shift, scales), default=0) > INT32_MAX:
-        values = values.long()
+        values = xp.asarray(values, dtype=xp.int64)
     for where, shift in _scaled_ranges(code, scales):
-        values[where].mul_(1 << shift)
+        values[where] *= 1 << shift
     return values
 
 
+def scales_of(code: SparseCode, codes: bytes) -> EntryScales:
+    """Return the scales of consecutive entries."""
+    return list(code.scales(codes)) if code.largest_shift(codes) else ()
+
+
 def decode(code: SparseCode, codes: bytes, device: torch.device) -> Tensor:
-    """Like `dequantize`, for consecutive entries."""
+    """Like `dequantize`, for consecutive entries, on a torch device."""
+    import torch
+
     blocks = torch.from_numpy(code.blocks_of(codes).copy()).to(device)
-    return dequantize(code, blocks, list(code.scales(codes)) if code.largest_shift(codes) else ())
+    return dequantize(code, blocks, scales_of(code, codes))
 
 
 def _scaled_ranges(code: SparseCode, scales: EntryScales) -> Iterator[tuple[slice, int]]:
@@ -94,8 +124,12 @@ def _scaled_ranges(code: SparseCode, scales: EntryScales) -> Iterator[tuple[slic
             yield slice(start, end), shift
 
 
+def _library_of(array: object) -> Any:
+    return np if isinstance(array, np.ndarray) else sys.modules["torch"]
+
+
 @cache
-def _tables(device: torch.device) -> tuple[Tensor, Tensor]:
+def _tables(xp: Any, device: object) -> tuple[Any, Any]:
     """Return `LEVELS`, and the numbers of the rows as a column."""
-    rows = torch.arange(1, COMPRESSION_RATIO + 1, dtype=torch.int32, device=device)
-    return torch.from_numpy(LEVELS).to(device), rows[:, None]
+    rows = xp.arange(1, COMPRESSION_RATIO + 1, dtype=xp.int32, device=device)
+    return xp.asarray(LEVELS, device=device), rows[:, None]

@@ -113,7 +113,8 @@ class Exchange:
     def work(self) -> Callable[[], None] | None:
         """Return what `LoopModel.exchange` must run at this step, if anything."""
         step_s = median(self._step_times or [0.0]) or math.inf
-        self._rounds.record_timing(step_s, is_throttled=time.monotonic() < self._throttled_until)
+        self._rounds.direct.step_s = step_s
+        self._rounds.direct.is_throttled = time.monotonic() < self._throttled_until
         if not self._is_active or self._readers:
             return None
         is_due = self._loop.steps >= self._rounds.due_step(self._port.terms)

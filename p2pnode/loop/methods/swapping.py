@@ -188,7 +188,7 @@ class WeightSwap:
                 partial(self._load, collective=collective), lambda: bool(self._fitted_names())
             )
             if member.trainer is not None:
-                member.session.learner.rounds.end_epoch()
+                member.session.learner.rounds.direct.end_epoch()
             return
         # A distributed job applies updates only where all ranks wait.
         if member.node is not None and self._loop.ranks is None and not member.loads.has_loaded:

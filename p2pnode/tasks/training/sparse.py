@@ -31,7 +31,7 @@ class SparseTaskLearner(SparseLearner):
     def use_virtual_time(self, *, step_s: float) -> None:
         """Assume this duration of a step, instead of measuring it."""
         self._is_timed = False
-        self.rounds.record_timing(step_s)
+        self.rounds.direct.step_s = step_s
 
     def answer(self, request: Request[Any]) -> Any:
         if isinstance(request, TakeSteps):
@@ -61,11 +61,11 @@ class SparseTaskLearner(SparseLearner):
 
         started = time.perf_counter()
         first_step = host.steps
-        host.advance(steps, age=self.authors.age(host.steps, job.authors))
+        host.advance(steps, age=self.authors.swarm.age(host.steps, job.authors))
         if steps and self._is_timed:
-            rounds.record_timing((time.perf_counter() - started) / steps)
+            rounds.direct.step_s = (time.perf_counter() - started) / steps
         if host.steps > first_step and host.local.is_exhausted:
-            rounds.owe_all_slices()
+            rounds.direct.owe_all_slices()
         with self.model.between_steps():
             result = rounds.end_round(job) if host.has_failed() else rounds.step(job)
         result = result or replace(rounds.report(job), is_waiting=not steps)
@@ -82,8 +82,8 @@ class SparseTaskLearner(SparseLearner):
         if rounds.has_finished or taken < rounds.first_counted_step(job):
             return 0
         ends = [rounds.due_step(job), job.steps_max, taken + self._part_steps(job)]
-        if taken < (earliest := rounds.earliest_step(job)):  # The links may be ready by then.
-            ends.append(earliest)
+        if taken < (earliest := rounds.direct.earliest_step(job)):
+            ends.append(earliest)  # The links may be ready by then.
         return int(max(0, min(ends) - taken))
 
     def _drop_early_progress(self, job: TakeSteps) -> None:
@@ -97,11 +97,11 @@ class SparseTaskLearner(SparseLearner):
         self._was_joining = not (job.count or job.plan or self.authors.published_steps)
 
     def _filling_cycle(self, job: TakeSteps) -> TakeSteps:
-        fitting = min(ROUND_STEPS, int(job.cycle_s / self.rounds.step_s))
+        fitting = min(ROUND_STEPS, int(job.cycle_s / self.rounds.direct.step_s))
         return replace(job, round_steps=max(fitting, job.round_steps or ROUND_STEPS))
 
     def _part_steps(self, job: TakeSteps) -> int:
-        worthwhile = int(PART_S_MIN / self.rounds.step_s) if self._is_timed else 0
+        worthwhile = int(PART_S_MIN / self.rounds.direct.step_s) if self._is_timed else 0
         if job.aggregated is not None:  # A poll waits for the end of these steps.
             return max(PART_STEPS_MIN, min(ROUND_STEPS, worthwhile))
         if job.count and not (job.peers or job.links):

@@ -14,6 +14,7 @@ from p2pnode.protocols.api.jobs import Apply, Drift, TakeSteps
 from p2pnode.protocols.sparse import outer_step
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import Lead
+from p2pnode.protocols.sparse.summary import Share, SwarmSummary
 from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
@@ -22,6 +23,15 @@ from tests.support.inline_learners import daemon_learner
 
 FEATURES = 64
 ERROR_MAX = 0.15  # Relative to the error of the mean of the members' own optima.
+HALF = Share(fraction=0.5, swarm_steps=ROUND_STEPS)
+PAIR = SwarmSummary(
+    members=2,
+    weight=0.5,
+    effective_members=2,
+    usual_steps=ROUND_STEPS,
+    by_weight=HALF,
+    by_speed=HALF,
+)
 
 
 class Member:
@@ -270,7 +280,7 @@ def test_false_step_counts_do_not_inflate_the_usual_steps() -> None:
         malicious.model.add(flood)
         for member in honest:
             member.learner.answer(Apply((flood,)))
-            assert member.learner.vote.correction._usual_steps <= ROUND_STEPS
+            assert member.learner.vote.correction._holders.usual_steps <= ROUND_STEPS
         train(members, 5)
     assert error(members) < 3 * ERROR_MAX
 
@@ -342,9 +352,9 @@ def test_only_far_from_steady_gradients_lower_a_corrected_share() -> None:
     def share(steadiness: float) -> float:
         rule = Member(0, 0).learner.outer_step
         header = UpdateHeader(steps=ROUND_STEPS, is_corrected=True)
-        assert rule.choose(header, (), 2, relative_stride=0.01).share == 0.1
+        assert rule.choose(header, PAIR, relative_stride=0.01).share == 0.1
         rule.record_steadiness(steadiness)
-        return rule.choose(header, (), 2, relative_stride=0.01).share
+        return rule.choose(header, PAIR, relative_stride=0.01).share
 
     assert [share(each) for each in (math.nan, 0.9, 0.3, 0.05)] == [0.5, 0.5, 0.5, 0.1]
 
@@ -357,5 +367,5 @@ def test_momentum_waits_until_the_gradients_are_known_to_be_steady(
     rule = Member(0, 0).learner.outer_step
     rule.record_steadiness(steadiness)
     header = UpdateHeader(steps=ROUND_STEPS, is_corrected=True)
-    factors = [rule.choose(header, (), 2).lead.factor for _ in range(9)]
+    factors = [rule.choose(header, PAIR).lead.factor for _ in range(9)]
     assert factors == [*[0.0] * 8, 0.5 if moves_ahead else 0.0]

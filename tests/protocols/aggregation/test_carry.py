@@ -4,9 +4,10 @@ import numpy as np
 import pytest
 import torch
 
-from p2pnode.protocols.aggregation.carry import VALUES_MAX, Carry
+from p2pnode.protocols.aggregation.carry import Carry
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.quantization import decode, quantize
+from p2pnode.protocols.sparse.scales import SHIFT_MAX, Scale
 
 SIZES = [3, 1000, 600_000]  # The last has more slices than a chunk.
 
@@ -59,10 +60,21 @@ def test_a_sum_beyond_the_largest_value_is_scaled_as_far_as_allowed() -> None:
             assert code.unpack(code.pack(entry.tobytes()), 1) == entry.tobytes()
 
 
-def test_a_flood_of_parts_is_spent_within_a_few_rounds() -> None:
+def test_the_sum_of_parts_that_keep_the_limit_is_not_clipped() -> None:
     code = SparseCode(1000)
     carry = Carry(code)
-    for _ in range(100):
-        carry.add(0, update(code, 0, size=1e30))
-    sizes = [values(code, carry.take(UpdateHeader())).abs().max() for _ in range(VALUES_MAX + 1)]
-    assert sizes[-1] < 0.2 * sizes[0]
+    largest = update(code, 0, size=1e30)
+    for _ in range(32):
+        carry.add(0, largest)
+    sent = sum(values(code, carry.take(UpdateHeader())) for _ in range(40))
+    assert torch.allclose(sent, 32 * values(code, largest), rtol=0.01)
+
+
+def test_a_part_beyond_the_limit_is_spent_in_one_round() -> None:
+    code = SparseCode(1000)
+    scales = [[Scale(0, SHIFT_MAX)]]
+    blocks = quantize(code, torch.randn(code.parameters), scales, factor=1e30)
+    carry = Carry(code)
+    carry.add(0, code.entries(UpdateHeader(), blocks.numpy(), scales))
+    first, second = (values(code, carry.take(UpdateHeader())).abs().max() for _ in range(2))
+    assert second < 0.2 * first

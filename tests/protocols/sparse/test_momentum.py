@@ -4,14 +4,13 @@ import pytest
 
 from p2pnode.protocols.sparse.momentum import FADE_STEPS, WARMUP_STEPS, OuterMomentum
 
-FOUR = [1 / 4] * 4
 STEADY = {"distance": 100.0, "moves_norm": 1.0}  # Its own steps set no limit.
 
 
 def run(momentum: OuterMomentum, steps: int, *, round_steps: int, cosine: float = 0.5) -> None:
     for _ in range(steps // round_steps):
         momentum.record_agreement(cosine, round_steps)
-        momentum.lead(steps=round_steps, swarm_steps=round_steps, weights=FOUR, **STEADY)
+        momentum.lead(steps=round_steps, swarm_steps=round_steps, effective_members=4, **STEADY)
 
 
 @pytest.mark.parametrize("round_steps", [1, 5, 10])
@@ -29,14 +28,10 @@ def test_warms_up_and_fades_in_as_many_steps_whatever_the_rounds(round_steps: in
     assert momentum.gain == pytest.approx(4)
 
 
-@pytest.mark.parametrize(
-    ("weights", "gain"), [([0.5] * 2, 2), ([0.01] * 100, 4), ([0.99, 0.01], 1.02)]
-)
-def test_the_gain_is_at_most_the_effective_number_of_members(
-    weights: list[float], gain: float
-) -> None:
+@pytest.mark.parametrize(("members", "gain"), [(2, 2), (100, 4), (1.02, 1.02)])
+def test_the_gain_is_at_most_the_effective_number_of_members(members: float, gain: float) -> None:
     momentum = OuterMomentum()
-    momentum.lead(steps=30, swarm_steps=WARMUP_STEPS, weights=weights, **STEADY)
+    momentum.lead(steps=30, swarm_steps=WARMUP_STEPS, effective_members=members, **STEADY)
     assert momentum.gain == pytest.approx(gain, abs=0.01)
 
 
@@ -47,7 +42,7 @@ def test_leads_by_its_own_steps_however_far_the_swarm_has_moved(swarm_steps: int
     moves = 0.0  # The swarm moves by 1 per step.
     for _ in range(WARMUP_STEPS):
         moves += swarm_steps
-        lead = momentum.lead(steps=8, swarm_steps=swarm_steps, weights=FOUR, **STEADY)
+        lead = momentum.lead(steps=8, swarm_steps=swarm_steps, effective_members=4, **STEADY)
         distance = lead.factor * moves
         moves *= lead.decay
     assert distance == pytest.approx(0.75 * 8)
@@ -58,7 +53,7 @@ def test_only_multiplies_the_members_own_steps(distance: float, longest: float) 
     lead = OuterMomentum().lead(
         steps=WARMUP_STEPS,
         swarm_steps=WARMUP_STEPS,
-        weights=FOUR,
+        effective_members=4,
         distance=distance,
         moves_norm=100,
     )

@@ -1,15 +1,20 @@
 """Shares follow the members' data and speed, and drift is told from an optimizer's momentum."""
 
 from collections.abc import Sequence
+from dataclasses import asdict
 
 import pytest
 import torch
 from torch import nn
 from torch.testing import assert_close
 
+from p2pnode.protocols.api.jobs import Aggregated, Terms
 from p2pnode.protocols.sparse.code import UpdateHeader
+from p2pnode.protocols.sparse.from_headers import HeaderView
+from p2pnode.protocols.sparse.from_totals import TotalsView
 from p2pnode.protocols.sparse.model import UNIT, Lead, Portion, SparseModel
-from p2pnode.protocols.sparse.outer_step import SHARE_MIN, OuterStep
+from p2pnode.protocols.sparse.outer_step import OuterStep
+from p2pnode.protocols.sparse.summary import SHARE_MIN
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from tests.support.learners import sparse_model_of
 
@@ -34,6 +39,8 @@ class Member:
             PeerId((number + 1).to_bytes(32, "big")): count
             for number, count in enumerate(peer_samples)
         }
+        self.swarm = HeaderView(self.model)
+        self.swarm.begin_round(Terms(0, 1, 1 + len(self.peers), peers=tuple(self.peers)), 0)
         generator = torch.Generator().manual_seed(0)
         self.direction = torch.randn(len(self.model.local), generator=generator) / 1000
 
@@ -45,14 +52,14 @@ class Member:
             self.model.measure()
             for peer, samples in self.peers.items():
                 header = UpdateHeader(samples=samples, steps=STEPS)
-                self.outer_step.record_updates(peer, header, speed)
+                self.swarm.record_updates(peer, header, speed, steps=0)
             portion = self.choose(STEPS)
             self.outer_step.begin_round()
         return portion
 
     def choose(self, steps: int, *, plan: int = 0) -> Portion:
         header = UpdateHeader(samples=self.samples, steps=steps)
-        return self.outer_step.choose(header, [*self.peers], 1 + len(self.peers), longest_plan=plan)
+        return self.outer_step.choose(header, self.swarm.summarize(header), longest_plan=plan)
 
 
 def test_a_lone_member_publishes_everything() -> None:
@@ -112,13 +119,28 @@ def test_a_brief_run_averages_all_progress_including_the_remainder() -> None:
     ("scale", "weight"), [(2, 2 / 4), (1e30, 4 / 6), (1e-30, 1 / 9), (0, 1 / 3)]
 )
 def test_a_gradient_scale_changes_a_weight_within_bounds(scale: float, weight: float) -> None:
-    member = Member([100, 100], samples=100)
-    member.outer_step.gradient_scale = 1.0
+    member = Member([128, 128])
     usual, odd = member.peers
     for peer, stated in ((usual, 1.0), (odd, scale)):
-        header = UpdateHeader(samples=100, gradient_scale=stated)
-        member.outer_step.record_updates(peer, header, 1)
-    assert member.outer_step.averaging_weights(100, [usual, odd])[odd] == pytest.approx(weight)
+        header = UpdateHeader(samples=128, gradient_scale=stated)
+        member.swarm.record_updates(peer, header, 1, steps=0)
+    own = UpdateHeader(samples=128, gradient_scale=1.0)
+    assert member.swarm.peer_weights(own)[odd] == pytest.approx(weight)
+
+
+@pytest.mark.parametrize("members", [3, 40, 1000])
+def test_totals_of_equal_peers_give_the_same_summary_as_their_headers(members: int) -> None:
+    member = Member([100] * (members - 1))
+    pooled = TotalsView()
+    own = UpdateHeader(samples=300, steps=5, gradient_scale=3.0)
+    for poll in range(1, 4):
+        for peer in member.peers:
+            header = UpdateHeader(samples=100, steps=10, gradient_scale=2.0)
+            member.swarm.record_updates(peer, header, 1, steps=0)
+        samples = 100 * len(member.peers) + own.samples
+        totals = Aggregated(poll=poll, members=members, samples=samples, steps=10, gradient_scale=2)
+        pooled.begin_round(Terms(0, 1, aggregated=totals), 5 * poll)
+        assert_close(asdict(pooled.summarize(own)), asdict(member.swarm.summarize(own)))
 
 
 @pytest.mark.parametrize("bias", [0, 1])
