@@ -199,6 +199,7 @@ class Evaluation(Scores):
         model: A digest of the evaluated weights, if there are `sums`.
         worse_than_start: In `scalars` mode, the figures if the initial weights are clearly better.
         previous_run: See `Ready`.
+        would_forget: True if training on this member's data alone would lose that of others.
     """
 
     test_loss: float
@@ -210,6 +211,7 @@ class Evaluation(Scores):
     model: str = ""
     worse_than_start: str = ""
     previous_run: str = ""
+    would_forget: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,10 +9,12 @@ from p2pnode.ipc.messages import Ready
 from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
+from p2pnode.learning.refit.census import is_skewed
 from p2pnode.learning.traits import collect_traits
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.encoding.tensors import Model
+from p2pnode.protocols.refit.sums import Floats
 from p2pnode.storage.exports import ServedModel
 
 
@@ -45,6 +47,14 @@ class Learner(ABC):
     def describe_lack_of_progress(self) -> str:
         """Return a note if the shared model is known to be no better than the initial weights."""
         return ""
+
+    def would_forget(self, class_counts: Floats | None) -> bool:
+        """Return True if training alone would lose what the model knows of other members' data.
+
+        Args:
+            class_counts: This member's validation samples by class, if it has a classifier.
+        """
+        return class_counts is not None and is_skewed(class_counts, None)
 
     def has_seen(self, members: int) -> bool:
         """Return False if the model is known to lack the data of many of that many members."""

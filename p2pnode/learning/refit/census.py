@@ -12,6 +12,7 @@ import numpy as np
 from p2pnode.protocols.refit.sums import Floats, Sums
 
 MEMBERS_MAX = 1 << 24
+SKEW_MIN = 0.3  # A total variation. Forty IID samples of ten classes have about 0.2.
 _MEMORY_SCALARS = 6
 _MEMORY_CLASS_ARRAYS = 4
 
@@ -31,8 +32,20 @@ class Census:
 
     def distance_to(self, weights: Floats) -> float:
         """Return the total variation between its class frequencies and those of `weights`."""
-        known, other = (each / (each.sum() or 1.0) for each in (self.weights, weights))
-        return float(np.abs(known - other).sum()) / 2
+        return _total_variation(self.weights, weights)
+
+
+def is_skewed(counts: Floats, census: Census | None) -> bool:
+    """Return True if a member's samples by class are far from the swarm's, or else from equal."""
+    usual = np.ones_like(counts)
+    if census is not None and len(census.weights) == len(counts):
+        usual = census.weights
+    return _total_variation(usual, counts) > SKEW_MIN
+
+
+def _total_variation(first: Floats, second: Floats) -> float:
+    one, other = (each / (each.sum() or 1.0) for each in (first, second))
+    return float(np.abs(one - other).sum()) / 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

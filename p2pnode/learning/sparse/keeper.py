@@ -78,6 +78,7 @@ class Keeper:
     Attributes:
         census: That of the last refit.
         is_released: True from `release` until the next census.
+        was_released: True from `release` on.
     """
 
     def __init__(
@@ -85,7 +86,7 @@ class Keeper:
     ) -> None:
         self.census: Census | None = None
         self.is_released = False
-        self._was_released = False
+        self.was_released = False
         self._host = host
         self._model = model
         self._scorer = scorer
@@ -115,6 +116,11 @@ class Keeper:
         return is_task and self.may_keep and not (self._is_planned() or has_averages)
 
     @property
+    def has_other_data(self) -> bool:
+        """True if members with different data have trained the model, and are not released."""
+        return self._usual_members > 0
+
+    @property
     def is_waiting(self) -> bool:
         """True while members with other data are missing."""
         usual = self._usual_members
@@ -139,7 +145,7 @@ class Keeper:
 
     def has_seen(self, members: int) -> bool:
         """Return True if about this many members train, or a person has released the others."""
-        return self._was_released or self._members > (1 - _missing_fraction(members)) * members
+        return self.was_released or self._members > (1 - _missing_fraction(members)) * members
 
     @property
     def _statistics(self) -> str:
@@ -183,7 +189,7 @@ class Keeper:
         self.drop()
         self.census = None
         self.is_released = True
-        self._was_released = True
+        self.was_released = True
         self._usual_members = 0
 
     # Rounds
@@ -204,19 +210,19 @@ class Keeper:
         if self._kept is None:
             return
         if not self.may_compare:
-            self._kept = None if self._is_spare else self._kept
+            if self._is_spare(self._kept):
+                self._kept = None
         elif self._preferred_rounds % CHECK_ROUNDS == 1 and self._is_far_behind(self._kept):
             self._preferred_rounds = 0  # The data have changed since the comparison.
 
-    @property
-    def _is_spare(self) -> bool:
-        """True if a copy of the current model would be at least as good as the kept one."""
-        kept = self._kept
-        return kept is None or not (kept.is_from_refit or self._preferred_rounds)
+    def _is_spare(self, kept: _Kept) -> bool:
+        """Return True if a copy of the current model would be at least as good as the kept one."""
+        return not (kept.is_from_refit or self._preferred_rounds)
 
     def _count_incomplete_round(self) -> None:
-        if not self._missing_rounds and (self.weights is None or self._is_spare):
-            self.keep(self._host.stash(self._shared_model()), is_from_refit=False)
+        kept = None if self.weights is None else self._kept
+        if not self._missing_rounds and (kept is None or self._is_spare(kept)):
+            self.keep(self._host.stash(self._model.shared_view()), is_from_refit=False)
         self._missing_rounds += 1
         waited = self._missing_rounds - GRACE_ROUNDS
         if self._kept is None or not (waited >= 0 or self._preferred_rounds):
@@ -229,18 +235,17 @@ class Keeper:
     def _is_far_behind(self, kept: _Kept) -> bool:
         if not self._scorer.is_cheap:
             return kept.steps < MATURE_FRACTION * self._host.steps
-        scores = self._scorer.score(self._shared_model(), kept.weights)
+        scores = self._scorer.score(self._model.shared_view(), kept.weights)
         regression_max = SEVERE_REGRESSION if kept.is_from_refit else COPY_REGRESSION_MAX
         return scores is not None and regression(*scores) > regression_max
-
-    def _shared_model(self) -> Model:
-        return self._model.view(self._model.shared_parameters)
 
     # Checkpoints
 
     def save(self, tensors: Tensors, *, is_served: bool) -> dict[str, Json]:
         """Return the state for a checkpoint, which has the served model's tensors already."""
         state: dict[str, Json] = {"members": self._usual_members, "released": self.is_released}
+        if self.was_released:
+            state["was_released"] = True
         if (census := self.census) is not None:
             state["census"] = [census.weights.tolist(), census.members, census.has_drift]
         kept = self._kept
@@ -256,6 +261,7 @@ class Keeper:
         state = file.state.get(KEPT_KEY, {})
         self._usual_members = saved_members(file)
         self.is_released = state.get("released", False)
+        self.was_released = state.get("was_released", self.is_released)
         if "census" in state:
             weights, members, has_drift = state["census"]
             weights = np.array(weights, np.float32)

@@ -57,6 +57,10 @@ class LiveModel(SparseModel):
         self._outdated: dict[str, None] = {}  # The parameters that could take some of that.
         self._residual: Tensor | None = None  # See `restart_at`.
 
+    def shared_view(self) -> Model:
+        """Return the shared model, which follows later changes of the sum."""
+        return self.view(self.shared_parameters)
+
     @contextmanager
     def between_steps(self) -> Iterator[None]:
         """Allow changes to the host's parameters, which are up to date after this context."""
@@ -66,7 +70,7 @@ class LiveModel(SparseModel):
         finally:
             self._is_in_place = False
         if not self.is_attached:
-            self._host.load(self.view(self.shared_parameters))
+            self._host.load(self.shared_view())
             self.attach()
         elif self._outdated:
             self._add_lacking()

@@ -128,7 +128,7 @@ class SparseRefitter(Refitter):
 
     def _take_snapshot(self, cut: ModelCut) -> Snapshot | None:
         model = self._model
-        weights = model.view(model.shared_parameters)
+        weights = model.shared_view()
         statistics = self._host.statistics.pooled.values
         if not cut.is_copied:
             return None if cut.beyond else Snapshot(weights, model.version, statistics)

@@ -1,7 +1,7 @@
 """Keep a device from training while it is cut off from the members that it has trained with.
 
 Alone, it would forget their data within seconds, and pass that on when it returns. Only samples on
-which the model is far worse justify that. It then has one burst, and rests again.
+which the model is far worse justify one burst, unless the others' data are known to differ.
 """
 
 from collections.abc import Callable
@@ -50,14 +50,13 @@ class Isolation:
         self._is_released &= is_alone
         self.holds = is_alone and not self._is_released
 
-    def is_news(self, reading: Reading) -> bool:
+    def is_news(self, reading: Reading, *, would_forget: bool) -> bool:
         """Record an evaluation, and return True if it justifies a burst without peers."""
         if self._usual_loss is None or not self.holds:
             self._usual_loss = reading.loss
         margin = (NEWS_FACTOR - 1) * abs(self._usual_loss)
-        return reading.loss > self._usual_loss + margin + self._chance_loss / max(
-            1, reading.samples
-        )
+        margin += self._chance_loss / max(1, reading.samples)
+        return not would_forget and reading.loss > self._usual_loss + margin
 
     def release(self) -> None:
         """Let a device that is cut off train until `end_burst`."""

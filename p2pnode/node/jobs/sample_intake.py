@@ -172,10 +172,10 @@ class SampleIntake:
                 stored=self.stored,
                 members=self._members(),
             )
-            self._record(reading)
+            self._record(reading, would_forget=result.would_forget)
 
-    def _record(self, reading: Reading) -> None:
-        if self._isolation.is_news(reading):
+    def _record(self, reading: Reading, *, would_forget: bool) -> None:
+        if self._isolation.is_news(reading, would_forget=would_forget):
             self.start_burst()
         elif not self._isolation.holds:
             self._bursts.record(reading, time.monotonic())

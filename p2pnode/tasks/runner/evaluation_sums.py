@@ -10,6 +10,7 @@ import numpy as np
 from torch import Tensor
 
 from p2pnode.errors import ConfigError
+from p2pnode.protocols.refit.sums import Floats
 from p2pnode.status.metric_sums import MetricSums, Predictions, loss_sums
 
 KEPT_VALUES_MAX = 1 << 21  # 32 MiB of outputs and targets. With more, only the loss is pooled.
@@ -32,6 +33,13 @@ class PredictionCollector:
             self._batches = None
         else:
             self._batches.append(batch)
+
+    def count_classes(self) -> Floats | None:
+        """Return the number of samples of each class, if the model is a classifier."""
+        if not (self._batches and (classes := self._batches[0].classes)):
+            return None
+        targets = np.concatenate([batch.targets for batch in self._batches], axis=None)
+        return np.bincount(targets, minlength=classes).astype(np.float32)
 
     def sums(self, *, loss: float, count: int) -> MetricSums:
         """Return the sums for all batches, which have `count` samples and this mean loss."""

@@ -107,6 +107,7 @@ class ModelEvaluator:
             model=digest,
             worse_than_start=worse_than_start,
             previous_run=self.previous_run,
+            would_forget=self._learner.would_forget(predictions.count_classes()),
         )
 
     @property

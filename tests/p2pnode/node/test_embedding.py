@@ -177,6 +177,42 @@ async def test_a_device_that_reboots_alone_trains_only_for_news_or_with_a_peer(
         await until_accurate(a, is_flipped=True)
 
 
+def quadrant_task(shard: Shard) -> Task:
+    samples = SampleBuffer(torch.zeros(4), 0, capacity=200)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 16), torch.nn.ReLU(), torch.nn.Linear(16, 4))
+    optimizer = partial(torch.optim.Adam, lr=0.02)
+    return Task(model, samples.train, samples.test, torch.nn.CrossEntropyLoss(), optimizer)
+
+
+@pytest.mark.long
+@MODES
+async def test_a_device_that_is_alone_learns_no_news_at_the_price_of_the_others_classes(
+    make: Make, mode: str
+) -> None:
+    inputs, _ = readings(400, seed=0)
+    labels = 2 * (inputs[:, 0] > 0) + (inputs[:, 1] > 0)
+    async with make("a", quadrant_task, mode=mode) as a, make("b", quadrant_task, mode=mode) as b:
+        await b.join(a.addresses[0])
+        for sample, label in zip(inputs, labels, strict=True):
+            (a if label < 2 else b).add_sample(sample, label)
+        for node in (a, b):
+            await until(lambda node=node: node.status().steps >= PLATEAU_STEPS_MIN, "a burst")
+            await until_state(node, TrainerState.IDLE)
+
+    async with make("a", quadrant_task, mode=mode) as a:
+        intake = a._parts.intake
+        await until(lambda: intake._evaluated, "an evaluation")
+        steps = a.status().steps
+        before = await a.predict(inputs)
+        for sample, label in zip(inputs, labels, strict=True):
+            if label < 2:
+                a.add_sample(-sample, label)  # Like the inputs of the other device's classes.
+        await until(lambda: intake._evaluated[0] == intake.writer.added, "an evaluation")
+        assert not intake._isolation._is_released
+        assert (a.status().trainer.state, a.status().steps) == (TrainerState.IDLE, steps)
+        np.testing.assert_array_equal(await a.predict(inputs), before)
+
+
 @pytest.mark.quality
 async def test_samples_and_weights_survive_a_crash_of_the_training_process(make: Make) -> None:
     async with make("a", sensor_task, process=True) as node:
