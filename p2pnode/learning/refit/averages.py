@@ -67,17 +67,20 @@ class Averages(StepHook):
         self._samples = State()
         self._is_average: dict[str, bool] = {}  # For each tensor that has changed.
         self._changed_by_one_step: set[str] = set()
+        self._reported: set[str] = set()
         self.names: list[str] = []
 
-    @property
-    def is_settled(self) -> bool:
-        """True once `unpooled` is worth reporting."""
-        return self._steps >= SETTLING_STEPS
+    def take_unreported(self, *, is_pooled: bool) -> set[str]:
+        """Return each tensor once that training changes, but that stays with each member.
 
-    @property
-    def unpooled(self) -> set[str]:
-        """The tensors that training changes, but that stay with each member."""
-        return self._is_average.keys() - self.names
+        Args:
+            is_pooled: False if this member pools no averages either.
+        """
+        if is_pooled and self._steps < SETTLING_STEPS:
+            return set()
+        names = self._is_average.keys() - self._reported - set(self.names if is_pooled else ())
+        self._reported |= names
+        return names
 
     def after_step(self, optimizer: torch.optim.Optimizer | None = None) -> None:
         """Look only before and after steps 2, 4, 8 and so on, because that waits for a GPU."""

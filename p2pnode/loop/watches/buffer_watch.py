@@ -21,15 +21,10 @@ class BufferWatch:
         self._averages = averages
         self._is_pooled = is_pooled
         self._copies = frozenset(copies)
-        self._reported: set[str] = set()
 
     def on_step(self) -> None:
         """Report what the last step has shown."""
-        if self._is_pooled and not self._averages.is_settled:
-            return
-        changed = self._averages.unpooled.union(() if self._is_pooled else self._averages.names)
-        changed -= self._reported
-        self._reported |= changed
+        changed = self._averages.take_unreported(is_pooled=self._is_pooled)
         if others := changed - self._copies:
             notify(
                 "warning: these tensors change during training, but are not shared: "

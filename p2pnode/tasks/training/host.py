@@ -83,7 +83,6 @@ class TaskHost(Host):
             set(buffer_names) - self.statistics.names,
             has_local_layers=self.has_local_layers,
         )
-        self._unpooled: set[str] = set()  # As reported.
         self._samples = 0
         self.local = local
         self.signals = signals
@@ -179,8 +178,7 @@ class TaskHost(Host):
             return self._round_loss
         self._is_in_round = False
         self._failed_steps = 0
-        if self.averages.is_settled and (names := self.averages.unpooled - self._unpooled):
-            self._unpooled |= names
+        if names := self.averages.take_unreported(is_pooled=self.refit_source is not None):
             log.warning(
                 "these tensors change during training, but are not shared: %s", list_names(names)
             )

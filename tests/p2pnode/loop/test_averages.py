@@ -65,7 +65,7 @@ def test_only_averages_are_pooled():
         model(inputs)
         averages.after_step()
     assert averages.names == ["center", "teacher.weight"]
-    assert averages.unpooled == set(LOCAL)
+    assert averages.take_unreported(is_pooled=True) == set(LOCAL)
 
     pooled = averages.mean(averages.measure(7))
     layer, taken = averages.take_from(averages.add_to(FittedLayer("w", "", bytes(8)), pooled))
