@@ -13,14 +13,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any, get_type_hints
 
-from p2pnode.config.config import (
-    CODE_KEYS,
-    SETTINGS,
-    Config,
-    config_key,
-    default_data_dir,
-    modes_using,
-)
+from p2pnode.config.config import CODE_KEYS, SETTINGS, Config, config_key, default_data_dir
 from p2pnode.config.invitation import find_invitations, find_targets
 from p2pnode.config.privacy import EXAMPLE, Private
 from p2pnode.config.retired import RETIRED_SETTINGS, check_not_retired
@@ -139,9 +132,6 @@ def _field_name(key: str, source: str) -> str:
     """Return the name of the `Config` field for `key`, which was set in `source`."""
     if key in FIELDS:
         return FIELDS[key]
-    mode, _, name = key.partition(".")
-    if mode in modes_using(name):  # So a stored key stays valid when further modes use it.
-        return name
     check_not_retired(key, RETIRED_SETTINGS, source)
     matches = difflib.get_close_matches(key, FIELDS, n=1, cutoff=0.5)
     hint = f"did you mean '{matches[0]}'?" if matches else f"the keys are {', '.join(FIELDS)}"

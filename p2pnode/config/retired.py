@@ -11,6 +11,7 @@ _KEEP_SCALARS = 'remove it, and set mode = "scalars" if you have set no mode'
 
 RETIRED_SETTINGS: Mapping[str, str] = {
     "sparse.on_plateau": "rename it to on_plateau, and move it above the first [table]",
+    "sparse.refit": "rename it to refit, and move it above the first [table]",
     "scalars.batch_entries": _KEEP_SCALARS,
     "scalars.batch_wait_s": _KEEP_SCALARS,
     "checkpoint_every_steps": "remove it, or replace it with checkpoint_every_s, in seconds",
