@@ -145,7 +145,7 @@ def _read_sheet(sheet: Sheet, name: str, names: Collection[str]) -> Table:
 
 def _looks_like_data(header: list[str]) -> bool:
     values = [float(cell) for cell in header if re.fullmatch(r"[0-9]+(\.[0-9]+)?", cell)]
-    count = sum(bool(re.fullmatch(NUMBER, cell.strip())) for cell in header)
+    count = sum(bool(re.fullmatch(NUMBER, cell)) for cell in header)
     # Names such as 0, 1, 2, years or the wavelengths of a spectrum are accepted.
     ordered = sorted(set(values))
     is_numbering = sum(map(str.isdecimal, header)) == count > 2 and values == ordered

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from p2pnode.errors import invalid_value
 from p2pnode.packages import check_packages
 
 
@@ -84,6 +85,8 @@ def predict_table(
     given = Notation.of(decimal=decimal, date_order=date_order)
     names = [column.name for column in description.columns]
     is_path = isinstance(rows, str | os.PathLike)
+    if sheet is not None and not is_path:
+        raise invalid_value("sheet", "a data frame has no sheets", "omit it")
     table = read_table(Path(rows), names, sheet=sheet) if is_path else read_frame(rows)
     table = replace(table, given=given, trained=description.notation)
     table.require(names, "name your columns as in training, or add an empty column")
