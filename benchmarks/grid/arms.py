@@ -75,9 +75,9 @@ def _start_s(run: Run) -> float:
 
 
 def _round_ends(run: Run) -> list[int]:
-    """Return the steps at which FedAvg averages: as often as p2pnode did at commit 4b90baa7.
+    """Return the steps at which FedAvg averages.
 
-    The numbers are repeated here, so that a change of the product leaves the baseline as it is.
+    The schedule is fixed here, so that a change of the product leaves the baseline as it is.
     """
     if run.is_planned:
         rounds = min(run.steps, max(100, run.steps // 30))

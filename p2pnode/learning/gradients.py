@@ -27,7 +27,7 @@ from p2pnode.protocols.api.gradients import (
 from p2pnode.protocols.encoding.blockwise import quantize
 from p2pnode.protocols.encoding.tensors import State
 
-RANK = 4  # Rank 2 cost over a point; see docs/design/learning.md.
+RANK = 4  # A lower rank costs accuracy.
 POWER_ITERATIONS = 2
 # Only the mean is clipped, so the error of a gradient this much larger than usual would dominate
 # many later steps. It is dropped.

@@ -21,8 +21,7 @@ from p2pnode.protocols.api.jobs import PooledStatistics
 from p2pnode.protocols.encoding.tensors import State, buffers_of
 from p2pnode.protocols.records.running_statistics import CHANNELS_MAX
 
-# Relative to the usual norm. Without it, one of three runs at a constant rate
-# diverged.
+# Relative to the usual norm. Without clipping, a run at a constant rate can diverge.
 CLIP_FACTOR = 2.0
 USUAL_NORM_STEPS = 10
 # The usual norm can rise with the clipped gradients. It is tiny at a member that had fitted its

@@ -22,8 +22,8 @@ from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
 
 UPDATE_ENTRIES = 64  # For `guard`, whose checks should cost less than these gradients.
-# A starting member can't count the authors yet, so its forecast is too small. Without a warm-up, 16
-# members first fell 25 points below their start.
+# A starting member can't count the authors yet, so its forecast is too small. Without a warm-up, a
+# large swarm overshoots at its start.
 WARMUP_ENTRIES = 200
 TIES_MAX = 100  # In a row, before they are reported.
 COARSE_REWARD = with_hints(

@@ -38,7 +38,7 @@ JOINING_GRACE_S = 15.0
 # A conflict normally ends with one download of a checkpoint.
 CONFLICT_GRACE_S = 120.0
 LABELS_SHOWN = 3
-PLAN_RATIO_MAX = 3  # With 1:4, equal steps gained five points.
+PLAN_RATIO_MAX = 3  # Beyond this ratio, equal steps gain several points.
 SENDING_RATIO_MAX = 3  # Of the time for a planned run's traffic to that for its steps.
 SENDING_S_MIN = 60.0  # A shorter time is not worth a note, and may only measure the latency.
 

@@ -17,10 +17,10 @@ from p2pnode.protocols.api.jobs import PrivacySpent
 
 POLL_STEPS = 10
 # Noisy updates take several rounds to pass the compression, and a privacy budget has few steps.
-# With 200, rounds of 10 steps lost ten points against publishing every update, and 3 lost none.
+# So a small budget needs shorter rounds.
 BUDGET_ROUNDS_MIN = 64
 BUDGET_POLL_STEPS_MIN = 2
-# A budget of 50 steps still lost 6 to 11 points. It allows so few updates that a far larger swarm
+# A shorter budget loses accuracy even then. It allows so few updates that a far larger swarm
 # can publish them all.
 SHORT_BUDGET_STEPS = 200
 SHORT_BUDGET_MEMBERS_FACTOR = 8

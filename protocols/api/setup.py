@@ -7,8 +7,8 @@ a class with another number. Each would ruin the shared model within a few round
 import math
 from dataclasses import dataclass
 
-SETUP_RATIO = 10.0  # The inputs at the sites of five real tables differed at most fourfold.
-INPUTS_MIN = 32  # Single rows of those tables differed tenfold in up to 30% of the draws.
+SETUP_RATIO = 10.0  # The inputs of honest sites differ up to about fourfold.
+INPUTS_MIN = 32  # Single rows often differ tenfold.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

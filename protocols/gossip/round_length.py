@@ -1,9 +1,8 @@
 """Choose the number of local steps per round, so that exchanging models takes little of the time.
 
-Nodes that train alone for long drift apart, and a merge then undoes what each has learned. With one
-class each, two nodes reached 0.9 accuracy at 20 steps per round, but only 0.6 at 80. Nodes with
-similar data lost nothing. So the rounds of a small model grow only while merges are harmless. The
-rounds of a large model are always long.
+Nodes that train alone for long drift apart, and a merge then undoes what each has learned. That
+costs much accuracy on skewed data, and none on IID data. So the rounds of a small model grow only
+while merges are harmless. The rounds of a large model are always long.
 """
 
 import math
@@ -16,7 +15,7 @@ MERGE_TO_PUBLISH_RATIO = 2  # Assumed until a merge has been timed.
 FACTOR_MAX = 4.0  # Largest multiple of the steps that the mode requests.
 FACTOR_GROWTH = 1.5  # Per harmless merge.
 # A merge is harmless if it raises the local loss by at most this fraction of the highest loss so
-# far. A value of 0.01 cost 0.4 points of accuracy.
+# far. A larger value costs accuracy.
 LOSS_INCREASE_MAX = 0.002
 
 

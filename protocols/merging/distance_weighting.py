@@ -22,7 +22,7 @@ from p2pnode.protocols.merging.comparison import PairwiseSimilarity, compare, di
 # swarm.
 HISTORY_LENGTH = 16
 # The typical distance is the lower quartile, because half of a few peers may be attackers. Honest
-# models were up to twice as far. 1.5 times the median works too, except against scaled-up models.
+# models are up to twice as far. 1.5 times the median works too, except against scaled-up models.
 DISTANCE_TOLERANCE = 2.0
 MIN_WEIGHT_FACTOR = 1e-6
 

@@ -21,8 +21,7 @@ from p2pnode.protocols.merging.distance_weighting import HISTORY_LENGTH, MIN_WEI
 # Fraction of a node's progress that a merge may undo. Without data skew, hardly any merge does.
 MAX_REGRESSION = 0.1
 # A loss may exceed the untrained model's by this multiple of the lowest recent loss. With 0, nodes
-# with two classes each learn more slowly (digits, lockstep, 100 steps: 0.58 instead of 0.70). 8 did
-# as well as 4 (one seed).
+# with two classes each learn more slowly.
 LOSS_TOLERANCE = 4.0
 
 

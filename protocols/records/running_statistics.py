@@ -42,8 +42,8 @@ from p2pnode.protocols.wire.fields import Cap, RecordDecoder, malformed
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import RECORD_TAG_BYTES, RECORD_VECTOR_BYTES_MAX, RecordKind
 
-# Of the plan. With 0.3 and 0.7, one workload each was two points worse. Freezing a model that is
-# still learning fast made it diverge.
+# Of the plan. Both an earlier and a later freeze cost accuracy, and a model that is still
+# learning fast can diverge if it is frozen.
 FREEZE_AT = 0.5
 # At PyTorch's default momentum, statistics then hold only 4 % of their initial values.
 FREEZE_STEPS_MIN = 30

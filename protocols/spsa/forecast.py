@@ -6,7 +6,7 @@ the same recent entries, as in CoCoA+ (Ma et al. 2015, arXiv 1502.03508). The fo
 never enters the sum, and shrinks as the real entries arrive.
 
 Half of that forecast would leave an overshoot of nearly two, which converges only without delays.
-Sixteen members then fell to the level of chance, even at a quarter of the rate.
+With delays, a large swarm then diverges, even at a quarter of the rate.
 """
 
 from collections.abc import Iterable

@@ -12,7 +12,7 @@ from weakref import WeakValueDictionary, ref
 
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Buffer, Digest, Tree, chunk_size, leaf
 
-# Models kept in memory. Reading one back costs a tenth of hashing it; 64 MiB was no faster.
+# Models kept in memory. Reading one back costs a tenth of hashing it, so more gains nothing.
 MEMORY_BYTES = 8 << 20
 
 

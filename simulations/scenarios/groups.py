@@ -73,7 +73,7 @@ class RunKeys:
         (0.25, 0.5, 1.0, 2.0), "A baseline uses the best of these multiples of the learning rate."
     )
     keep_weights: bool = key(False, "Keep the final models. `p2pnode.simulate` sets it.")
-    # On a busy machine, `churn` took 8 s with one thread and 43 s with two.
+    # On a busy machine, a second thread makes a run several times slower.
     threads: int = number(1, "Torch's threads. They affect rounding.", low=1, high=256)
     device: str = key("cpu", "The torch device, except in scalars mode.")
 

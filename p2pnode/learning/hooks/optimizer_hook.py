@@ -40,8 +40,8 @@ KNOWN_SHARE_MIN = 0.9  # Of the parameters, for `knows_optimizers`.
 BASE_RATE_FRACTION_MIN = 0.005
 # A step of L-BFGS with fewer iterations finds too little curvature by itself.
 RESTART_ITERATIONS_MIN = 5
-# A correction moves no parameter by more than this multiple of its drift. With 4, the weights of an
-# autoencoder's dead units oscillated; with 2, sites with two classes each lost three points.
+# A correction moves no parameter by more than this multiple of its drift. More makes the weights of
+# dead units oscillate, and less costs accuracy on skewed labels.
 AMPLIFICATION_MAX = 3.0
 NORMS_MAX = 30  # Only these first steps count toward the steadiness, or long rounds would lack it.
 

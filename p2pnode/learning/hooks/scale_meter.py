@@ -10,8 +10,8 @@ from torch import Tensor
 
 SAMPLE_SIZE = 4096
 MOMENTUM_STEPS = 10
-# As for Adam's second moment. The correction changes what is measured, so with ten steps, the
-# members' scales moved apart and long runs diverged.
+# As for Adam's second moment. The correction changes what is measured, so with a short mean, the
+# members' scales move apart, and long runs diverge.
 MEAN_STEPS = 1000
 STEPS_MIN = 5  # The mean of fewer gradients is mostly noise.
 

@@ -13,7 +13,7 @@ from p2pnode.learning.forward import map_tensors
 from p2pnode.learning.hooks.unsaved import unsaved
 
 MAX_ATTEMPTS = 10
-NUM_SAMPLES = 32  # With 8, distances between outputs were too noisy (measured).
+NUM_SAMPLES = 32  # With fewer, distances between outputs are too noisy.
 
 
 class InputCapture:

@@ -51,7 +51,7 @@ from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, pe
 from p2pnode.status.link_failures import LinkFailure
 from p2pnode.status.network import FailedDial, NatStatus
 
-# To bind the listeners. This usually takes milliseconds, but once took 10 s on a busy machine.
+# To bind the listeners. This usually takes milliseconds, but can take 10 s on a busy machine.
 START_S_MAX = 30.0
 # For the first relay reservation, so that the address printed at startup can be dialed.
 FIRST_RELAY_S_MAX = 10.0

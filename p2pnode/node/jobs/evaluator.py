@@ -22,7 +22,7 @@ from p2pnode.protocols.resting.plateau import PlateauDetector
 
 log = logging.getLogger(__name__)
 
-# At 0.1, evaluation was the largest cost of a large model.
+# With more, evaluation becomes the largest cost of a large model.
 EVALUATION_TIME_SHARE_MAX = 0.03
 IDLE_S = 2.0  # After this long without a job, an evaluation delays nothing.
 

@@ -1,7 +1,7 @@
 """Keep a training process alive, and repeat a request if the process dies during it.
 
-Training never runs in the node's process, because a busy Python thread ruins the network: beside a
-training loop, throughput fell from 402 to 85 MB/s (issue 2). Models are passed as files.
+Training never runs in the node's process, because a busy Python thread cuts the network's
+throughput to about a fifth. Models are passed as files.
 
 A process that dies or hangs (see `watchdog.py`) is replaced. The new process continues from the
 last published model, with the optimizer of the last checkpoint. Its sum is rebuilt from the ledger

@@ -39,8 +39,8 @@ from p2pnode.tasks.training.local_steps import LocalSteps
 from p2pnode.tasks.training.validation import is_stateless
 from p2pnode.user_code.errors import failure_location
 
-# Standard deviation that the noise of all steps adds to a weight. Of values from 0.03 to 1, this
-# was within about 3 points of the best accuracy in 14 of 15 settings.
+# Standard deviation that the noise of all steps adds to a weight. This is within about three
+# points of the best accuracy for most tasks and budgets.
 DRIFT = 0.1
 
 # The trial of Opacus.

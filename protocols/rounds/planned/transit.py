@@ -17,7 +17,7 @@ from p2pnode.protocols.rounds.planned.progress import ProgressRecord
 from p2pnode.protocols.sparse.sync_interval import latest_step
 from p2pnode.protocols.wire.identity import LogId
 
-# The fraction of its plan that a member may go on. With twice as much, delay looked like drift.
+# The fraction of its plan that a member may go on. With twice as much, delay looks like drift.
 DELAY_MAX = 0.005
 FRAGMENTS_TRACKED_MAX = 64
 
