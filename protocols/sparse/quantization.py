@@ -7,7 +7,6 @@ A trainer passes torch tensors. A node has no torch, and passes NumPy arrays for
 in-network aggregation. So this uses only what both libraries spell alike.
 """
 
-import sys
 from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import pairwise
@@ -48,7 +47,7 @@ def quantize[A: (Tensor, NDArray[Any])](
         zeros = xp.zeros(padding, dtype=changes.dtype, device=changes.device)
         changes = xp.concatenate([changes, zeros])
     for where, shift in _scaled_ranges(code, scales):
-        changes[where] *= 2.0**-shift
+        xp.multiply(changes[where], 2.0**-shift, out=changes[where])
 
     # Each value carries its row in its lowest bits, which is far faster than an argmax.
     matrices = changes.reshape(-1, code.blocks, COMPRESSION_RATIO, code.columns)
@@ -94,7 +93,7 @@ def dequantize[A: (Tensor, NDArray[Any])](
     if code.value_max << max(map(largest_shift, scales), default=0) > INT32_MAX:
         values = xp.asarray(values, dtype=xp.int64)
     for where, shift in _scaled_ranges(code, scales):
-        values[where] *= 1 << shift
+        xp.multiply(values[where], 1 << shift, out=values[where])
     return values
 
 
@@ -125,7 +124,11 @@ def _scaled_ranges(code: SparseCode, scales: EntryScales) -> Iterator[tuple[slic
 
 
 def _library_of(array: object) -> Any:
-    return np if isinstance(array, np.ndarray) else sys.modules["torch"]
+    if isinstance(array, np.ndarray):
+        return np
+    import torch
+
+    return torch
 
 
 @cache
