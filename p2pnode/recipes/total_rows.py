@@ -42,7 +42,7 @@ def find_total_rows(table: Table) -> Mask:
     below = _find_sums(numbers, is_candidate, is_named)
     above = _find_sums(numbers[::-1], is_candidate[::-1], is_named[::-1])[::-1]
     is_total = below if below.sum() >= above.sum() else above
-    return is_total | _find_listed_subtotals(numbers, is_named)
+    return is_total | _find_listed_subtotals(numbers, is_named, is_total)
 
 
 def find_summaries(table: Table) -> Mask:
@@ -73,14 +73,16 @@ def _find_sums(numbers: Floats, is_candidate: Mask, is_named: Mask) -> Mask:
     return is_total
 
 
-def _find_listed_subtotals(numbers: Floats, is_named: Mask) -> Mask:
+def _find_listed_subtotals(numbers: Floats, is_named: Mask, is_total: Mask) -> Mask:
     """Return the last named rows if they add up all others together, with or without a total."""
-    is_listed = np.logical_and.accumulate((is_named | np.isnan(numbers).all(axis=1))[::-1])[::-1]
-    examples = np.nan_to_num(numbers[~is_listed])
+    is_last = np.logical_and.accumulate((is_named | np.isnan(numbers).all(axis=1))[::-1])[::-1]
+    is_listed = is_last & is_named & ~is_total
+    examples = np.nan_to_num(numbers[~(is_last | is_total)])
     blocks = np.stack([examples.sum(axis=0), (examples**2).sum(axis=0)])[None]
     listed = np.nansum(numbers[is_listed], axis=0)
     is_sum = any(_adds_up(listed / times, blocks, is_named=True) for times in (1, 2))
-    return is_listed & is_named & is_sum
+    # Two groups of examples, such as "Partial knee" and "Total knee", may have equal sums too.
+    return is_listed & (is_sum and ADDENDS_MIN * is_listed.sum() <= len(examples))
 
 
 def _adds_up(cells: Floats, blocks: Floats, *, is_named: bool) -> bool:

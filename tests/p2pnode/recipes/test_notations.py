@@ -233,6 +233,16 @@ def test_subtotals_that_are_listed_at_the_end_are_found(has_total):
     assert found.tolist() == list(range(40, len(frame)))
 
 
+def test_last_examples_with_such_a_name_are_no_listed_subtotals():
+    operations = ["Partial knee"] * 100 + ["Total knee"] * 100
+    table = read_frame({"operation": operations, "age": [*range(100)] * 2})
+    assert not find_total_rows(table).any()
+    rows = [["shop", 1000 + row] for row in range(300)] + [["Total Energies", 900]]
+    rows.append(["Total", sum(sales for _, sales in rows)])
+    table = read_frame(pandas.DataFrame(rows, columns=["name", "sales"]))
+    assert np.flatnonzero(find_total_rows(table)).tolist() == [301]
+
+
 def test_a_merged_cell_counts_for_each_of_its_rows(tmp_path):
     frame = pandas.DataFrame({"ward": list("aaabb"), "bed": range(5), "days": [3, 1, 4, 1, 5]})
     frame.set_index(["ward", "bed"]).to_excel(tmp_path / "a.xlsx")
