@@ -157,7 +157,10 @@ class SparseRefitter(Refitter):
             if snapshot is not None:
                 self._serve(job, snapshot)
         elif job.outcome in _WITHOUT_LAYER and work is not None:
-            self._keep(work.snapshot)
+            trained = work.snapshot.weights
+            is_guarded = job.is_checked and self._guard.kept is not None
+            is_spoiled = is_guarded and self._is_far_worse(trained, trained)
+            self._keep(None if is_spoiled else work.snapshot)
         elif job.outcome is RefitOutcome.LATEST_IS_BEST:
             is_worse_here = job.is_checked and self._guard.kept is not None
             self._keep(None if work is None or is_worse_here else work.snapshot, is_fitted=False)
@@ -200,7 +203,7 @@ class SparseRefitter(Refitter):
         self._keeper.keep(copy, is_from_refit=is_fitted)
 
     def _is_far_worse(self, fitted: Model, trained: Model) -> bool:
-        """A fitted model takes the place of the guard's, so it must also be about as good."""
+        """A fitted or kept model takes the place of the guard's, so it must be about as good."""
         if not self._scorer.is_cheap:
             return False
         good = self._guard.kept
