@@ -99,6 +99,7 @@ class LabelMode(RecordStore[LabelRecord]):
         self._model = context.model
         self._sees_labels: bool | None = None
         self._is_accepted = False
+        self._has_announced = False
         self._first_window = math.inf  # That was published in this start.
         self._window_max = LABEL_WINDOWS  # A later one is false, because members keep pace.
         self._compared: list[LabelRecord] = []
@@ -147,10 +148,11 @@ class LabelMode(RecordStore[LabelRecord]):
         return self._settings.summarizes and self._model.pace.members <= MEMBERS_MAX
 
     def _announce_check(self, turn: Turn) -> None:
-        earlier = self._model.label_check
         self._state_check()
-        if self._model.label_check is LabelCheck.DISPUTED is not earlier:
+        is_disputed = self._model.label_check is LabelCheck.DISPUTED
+        if is_disputed and not self._has_announced:
             turn.add(LabelsDisputed())
+        self._has_announced = is_disputed
 
     def _state_check(self) -> None:
         check = LabelCheck.ON if self._summarizes else LabelCheck.OFF
