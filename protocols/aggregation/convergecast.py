@@ -26,6 +26,7 @@ from p2pnode.protocols.wire.fields import malformed
 from p2pnode.protocols.wire.identity import PeerId
 
 PASSES = 2  # Of the code in a part. Each holds what the earlier ones have left out.
+PARTS_MAX = 2  # Of one peer between two polls: a late one, and the next. A flood is ignored.
 CHILD_WAIT_FACTOR = 0.9  # Leaves time to send a part.
 # A peer must react within this fraction of the wait, or within this many round trips.
 SILENT_FRACTION = 0.2
@@ -69,6 +70,7 @@ class Convergecast:
         self._code = code
         self._peer_states = peer_states
         self._late: dict[PeerId, Totals] = {}
+        self._allowed_entries: dict[PeerId, int] = {}  # Until the next poll.
         self._missed: set[PeerId] = set()  # At the last deadline.
         self._unacknowledged: tuple[PeerLedgerState, int] | None = None  # Its window's `sent`.
 
@@ -80,6 +82,8 @@ class Convergecast:
         if parent is not None:
             turn.send(parent, Part(signed.id, 0, (), b""))
         self.carry.shift_max = signed.poll.shift_max
+        entries_max = PARTS_MAX * PASSES * self._code.slices
+        self._allowed_entries = dict.fromkeys(self._peer_states, entries_max)
         for peer, state in self._peer_states.items():
             if peer == parent or not state.is_compared:
                 continue
@@ -111,7 +115,10 @@ class Convergecast:
             RemoteError: It is malformed.
         """
         totals = Totals.unpack(part.totals) if part.totals else None
-        self.carry.add(part.first, _unpack_entries(self._code, part))
+        codes = _unpack_entries(self._code, part)
+        if 0 < len(part.entries) <= self._allowed_entries.get(peer, 0):
+            self._allowed_entries[peer] -= len(part.entries)
+            self.carry.add(part.first, codes)
         wave = self.wave
         if wave is not None:
             wave.silent.discard(peer)
@@ -180,6 +187,7 @@ class Convergecast:
         """Discard the open poll, and all that was not sent on."""
         self.wave = None
         self._late.clear()
+        self._allowed_entries.clear()
         self.carry.clear()
 
     @property

@@ -21,15 +21,18 @@ from p2pnode.protocols.wire.identity import LogId, PeerId
 class TotalsView(SwarmView):
     """See `SwarmView`.
 
+    Args:
+        steps: Those of this member before the first round that is aggregated.
+
     Attributes:
         totals: Those of the latest round.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, steps: int) -> None:
         self.totals = Aggregated()
         self._speed = Speed()
         self._round_steps = 0  # Of the other members.
-        self._polled_step = 0
+        self._polled_step = steps
 
     def begin_round(self, terms: Terms, steps: int) -> None:
         totals = terms.polled

@@ -56,7 +56,7 @@ def quantize[A: (Tensor, NDArray[Any])](
     bits |= rows
     highest = xp.amax(matrices, 2)
     largest = xp.maximum(highest, -xp.amin(matrices, 2))
-    halves = xp.asarray(largest.view(xp.int32) & ROW, dtype=xp.uint8)
+    halves = _cast(largest.view(xp.int32) & ROW, xp.uint8)
     halves += NEGATIVE * (largest > highest).view(xp.uint8)
 
     # The mean, weighted by size, follows the few large values of a block that is mostly still.
@@ -64,11 +64,11 @@ def quantize[A: (Tensor, NDArray[Any])](
     sizes = xp.clip(largest, None, code.value_max, out=largest)
     means = xp.square(sizes).sum(2, keepdims=True) / sizes.sum(2, keepdims=True).clip(min=1.0)
     level = (8 * xp.log2(means.clip(min=1.0))).round().clip(max=code.levels - 1)
-    chosen = levels[xp.asarray(level, dtype=xp.int64)]
-    halves *= sizes > 0.5 * xp.asarray(chosen.clip(min=1), dtype=xp.float32)
+    chosen = levels[_cast(level, xp.int64)]
+    halves *= sizes > 0.5 * _cast(chosen.clip(min=1), xp.float32)
     middle = code.columns // 2
     packed = halves[:, :, :middle] | halves[:, :, middle:] << 4
-    blocks: A = xp.concatenate([xp.asarray(level, dtype=xp.uint8), packed], 2)
+    blocks: A = xp.concatenate([_cast(level, xp.uint8), packed], 2)
     return blocks
 
 
@@ -82,16 +82,16 @@ def dequantize[A: (Tensor, NDArray[Any])](
     xp = _library_of(blocks)
     levels, rows = _tables(xp, blocks.device)
     columns = blocks[:, :, None, 1:]
-    halves = xp.asarray(xp.concatenate([columns, columns >> 4], 3), dtype=xp.int32)
+    halves = _cast(xp.concatenate([columns, columns >> 4], 3), xp.int32)
     signed_levels = 1 - ((halves & NEGATIVE) >> 2)
-    signed_levels *= levels[xp.asarray(blocks[:, :, None, :1], dtype=xp.int64)]
+    signed_levels *= levels[_cast(blocks[:, :, None, :1], xp.int64)]
     matrices = (halves & ROW) ^ rows
     # The result stays int32, because booleans are slow on a CPU.
     (np.equal if xp is np else xp.eq)(matrices, 0, out=matrices)
     matrices *= signed_levels
     values: A = matrices.reshape(-1)
     if code.value_max << max(map(largest_shift, scales), default=0) > INT32_MAX:
-        values = xp.asarray(values, dtype=xp.int64)
+        values = _cast(values, xp.int64)
     for where, shift in _scaled_ranges(code, scales):
         xp.multiply(values[where], 1 << shift, out=values[where])
     return values
@@ -129,6 +129,10 @@ def _library_of(array: object) -> Any:
     import torch
 
     return torch
+
+
+def _cast(array: Any, dtype: object) -> Any:
+    return array.astype(dtype) if isinstance(array, np.ndarray) else array.to(dtype)
 
 
 @cache

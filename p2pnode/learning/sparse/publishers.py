@@ -11,7 +11,6 @@ from p2pnode.learning.sparse.live_model import LiveModel
 from p2pnode.protocols.api.jobs import Terms
 from p2pnode.protocols.sparse import sync_interval
 from p2pnode.protocols.sparse.code import UpdateHeader
-from p2pnode.protocols.sparse.from_headers import HeaderView
 from p2pnode.protocols.sparse.from_totals import TotalsView
 from p2pnode.protocols.sparse.model import Portion
 from p2pnode.protocols.sparse.summary import SwarmView
@@ -39,8 +38,8 @@ class Publisher(ABC):
         self.fragment_step = step
 
     @abstractmethod
-    def new_view(self) -> SwarmView:
-        """Return what a member knows of the others when it takes this role."""
+    def begin(self, step: int) -> SwarmView:
+        """Take this role after an update at `step`. Return what it knows of the other members."""
 
     @abstractmethod
     def is_outdated(self, terms: Terms) -> bool:
@@ -80,8 +79,11 @@ class DirectPublisher(Publisher):
 
     has_last_update = True
 
-    def __init__(self, host: Host, model: LiveModel, *, is_plan_only: bool) -> None:
+    def __init__(
+        self, host: Host, model: LiveModel, view: SwarmView, *, is_plan_only: bool
+    ) -> None:
         super().__init__(host, model)
+        self._view = view
         self.step_s = math.inf
         self.is_throttled = False
         self.is_plan_only = is_plan_only
@@ -106,8 +108,9 @@ class DirectPublisher(Publisher):
         self.complete_step = self._host.steps
         self.owed_entries = self._model.code.slices
 
-    def new_view(self) -> SwarmView:
-        return HeaderView(self._model)
+    def begin(self, step: int) -> SwarmView:
+        self.fragment_step = step
+        return self._view  # Earlier headers count until the peers publish again.
 
     def is_outdated(self, terms: Terms) -> bool:
         return terms.first != self._model.counts.get(terms.log or self._model.log, 0)
@@ -187,8 +190,9 @@ class AggregatedPublisher(Publisher):
         super().__init__(host, model)
         self._answered_poll = 0
 
-    def new_view(self) -> SwarmView:
-        return TotalsView()
+    def begin(self, step: int) -> SwarmView:
+        self.fragment_step = step
+        return TotalsView(step)
 
     def is_outdated(self, terms: Terms) -> bool:
         return False

@@ -14,6 +14,8 @@ from p2pnode.protocols.aggregation.messages import Part, Poll, SignedPoll, Stage
 from p2pnode.protocols.aggregation.totals import Totals
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.sparse.code import UpdateHeader
+from p2pnode.protocols.sparse.quantization import quantize
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.core import identity, ledger_mode, log_of
@@ -281,6 +283,19 @@ def test_only_the_sender_of_a_bad_message_is_blamed(swarm: Swarm, kind: str) -> 
     swarm.run(1)
     assert [report.peer for report in faults(swarm)] == [identity(0).peer]
     assert publishers(swarm, at=victim)
+
+
+def test_a_flood_of_parts_counts_as_little_more_than_one(swarm: Swarm) -> None:
+    await_aggregator(swarm)
+    swarm.run(2)
+    convergecast = ledger_mode(swarm[0].core).aggregation._convergecast
+    code = swarm[0].model.learner.model.code
+    blocks = quantize(code, torch.ones(code.parameters), factor=1e30).numpy()
+    entry = code.pack(code.entries(UpdateHeader(), blocks, [])[: code.entry_bytes])
+    convergecast.carry.clear()
+    for _ in range(100):
+        convergecast.on_part(identity(min(neighbors(swarm, 0))).peer, Part(b"", 0, (entry,), b""))
+    assert 0 < convergecast.carry._values.max() <= 4 * code.slices * code.value_max
 
 
 def test_a_member_cannot_impose_it_on_a_small_swarm() -> None:

@@ -131,7 +131,7 @@ def test_a_gradient_scale_changes_a_weight_within_bounds(scale: float, weight: f
 @pytest.mark.parametrize("members", [3, 40, 1000])
 def test_totals_of_equal_peers_give_the_same_summary_as_their_headers(members: int) -> None:
     member = Member([100] * (members - 1))
-    pooled = TotalsView()
+    pooled = TotalsView(0)
     own = UpdateHeader(samples=300, steps=5, gradient_scale=3.0)
     for poll in range(1, 4):
         for peer in member.peers:
