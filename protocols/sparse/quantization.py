@@ -131,7 +131,7 @@ def _library_of(array: object) -> Any:
     return torch
 
 
-def _cast(array: Any, dtype: object) -> Any:
+def _cast(array: Any, dtype: Any) -> Any:
     return array.astype(dtype) if isinstance(array, np.ndarray) else array.to(dtype)
 
 
