@@ -149,6 +149,7 @@ class SparseRefitter(Refitter):
         is_earlier = job.outcome is RefitOutcome.EARLIER_IS_BETTER
         # A sum on probation may be rolled back, and nothing must remain of it then.
         is_suspect = job.is_checked and self._guard.verdict is Verdict.SUSPECT
+        is_worse_here = job.is_checked and self._guard.kept is not None
         if is_suspect or (is_earlier and not job.layer.is_whole and keeper.weights is not None):
             keeper.prefer()
         elif job.layer.weight:
@@ -158,11 +159,9 @@ class SparseRefitter(Refitter):
                 self._serve(job, snapshot)
         elif job.outcome in _WITHOUT_LAYER and work is not None:
             trained = work.snapshot.weights
-            is_guarded = job.is_checked and self._guard.kept is not None
-            is_spoiled = is_guarded and self._is_far_worse(trained, trained)
+            is_spoiled = is_worse_here and self._is_far_worse(trained, trained)
             self._keep(None if is_spoiled else work.snapshot)
         elif job.outcome is RefitOutcome.LATEST_IS_BEST:
-            is_worse_here = job.is_checked and self._guard.kept is not None
             self._keep(None if work is None or is_worse_here else work.snapshot, is_fitted=False)
         elif self._has_lost(job.outcome, work):
             keeper.demote()
