@@ -116,6 +116,7 @@ class Refit:
         self._has_averages = False
         self._compares = False  # True if the last poll that it has led was for a comparison.
         self._report: RefitReport | None = None
+        self._awaits_copy = False  # True from a peer's poll during training until its result.
         # The shared model, and what this member has done for it.
         self._basis: tuple[bytes, bytes] | None = None
         self._model = b""
@@ -230,6 +231,7 @@ class Refit:
     def _finish(self, fit: Fit, result: Result, turn: Turn) -> None:
         self._tree.finish(fit, result.data, turn)
         self._witnessed = result.id
+        self._awaits_copy = False
         if not fit.poll.is_comparison:
             report = result.body.report
             self._report = self._report if report.outcome in _COMPARED else report
@@ -257,6 +259,7 @@ class Refit:
                 self._number = max(self._number, message.number)
                 if self._tree.on_poll(peer, message, turn):
                     self._occasions.on_fit_begun(message.id)
+                    self._awaits_copy = message.is_training and not message.is_comparison
                     self._retry_at = -math.inf
             case FitLeft() if fit is not None and fit.poll.id == message.id:
                 self._tree.on_left(peer, turn)
@@ -297,6 +300,9 @@ class Refit:
         self.results.advance(turn)
         if (fit := self._tree.fit) is not None:
             self._supervise(fit, turn)
+        if self._awaits_copy and self._tree.fit is None:
+            self._awaits_copy = False
+            self._occasions.on_result_lost()
         self._follow_copy(turn.now)
         if self._is_wanted and self.is_settled:
             self._is_wanted = False

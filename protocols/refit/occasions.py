@@ -80,6 +80,7 @@ class Occasions:
         self._refit_entries = subject.entries  # Like the former, but without comparisons.
         self._rest_s = REST_S
         self._misses = 0
+        self._is_repeating = False
         self._position = 0.0  # This member's fraction of its plan.
         self._fitted_position = 0.0
         self._draw = 0.0
@@ -107,6 +108,15 @@ class Occasions:
         self._fitted_entries = self._subject.entries
         self._fitted_position = self._position
 
+    def on_result_lost(self) -> None:
+        """End the interval at once, unless that has happened since the last result.
+
+        Otherwise a member whose link broke during a refit would serve an older model than the rest.
+        """
+        if not self._is_repeating:
+            self._is_repeating = True
+            self._fitted_entries -= int(self._interval_rounds * self.round_entries)
+
     def on_outdated(self) -> None:
         """Record that the model has changed during this member's refit of it."""
         self._rest_s = min(REST_S_MAX, REST_GROWTH * self._rest_s)
@@ -114,6 +124,7 @@ class Occasions:
     def on_refit_ended(self, *, is_useful: bool) -> None:
         """Record the result of a refit."""
         self._refit_entries = self._fitted_entries
+        self._is_repeating = False
         self._misses = 0 if is_useful else min(MISSES_MAX, self._misses + 1)
 
     @property
