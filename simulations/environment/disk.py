@@ -8,9 +8,10 @@ The model follows TigerBeetle's storage simulator and Pillai et al. 2014.
 """
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from random import Random
+from typing import Any
 
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, SavedState, decode_saved_state
@@ -57,6 +58,8 @@ class SimulatedDisk:
     ledger_checkpoint: bytes = b""
     bases: tuple[PrefixHash, ...] = ()  # Where the stored batches of each log begin.
     stride_limit: dict[str, float] = field(default_factory=dict)  # Its `state_dict`.
+    # The keeper's state and its model, as of the last ledger checkpoint.
+    kept: tuple[Mapping[str, Any], Mapping[str, Any]] = field(default_factory=lambda: ({}, {}))
     # Membership records.
     records: list[tuple[RecordKind, SignedRecord]] = field(default_factory=list)
     checkpoints: list[SimulatedCheckpoint] = field(default_factory=list)  # Oldest first.

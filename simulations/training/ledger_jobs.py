@@ -39,9 +39,12 @@ class SimulatedLedgerJobs:
         self._unwritten: list[tuple[tuple[PrefixHash, ...], bytes]] = []
         model.store.attach(host, latest=disk.ledger_checkpoint)
         self._restore(discard_progress=False)
-        self._limit = model.learner.rounds.limit if isinstance(model, SparseLedgerModel) else None
-        if self._limit is not None and disk.stride_limit:
-            self._limit.load_state_dict(disk.stride_limit)
+        self._sparse = model.learner if isinstance(model, SparseLedgerModel) else None
+        if self._sparse is not None:
+            state, weights = disk.kept
+            self._sparse.keeper.restore(state, weights.__getitem__)
+            if disk.stride_limit:
+                self._sparse.rounds.limit.load_state_dict(disk.stride_limit)
 
     def seconds(self, effect: LedgerJob) -> float:
         """Return the time that a job takes."""
@@ -54,8 +57,8 @@ class SimulatedLedgerJobs:
         match effect:
             case TakeSteps():
                 result = self.model.train(effect)
-                if self._limit is not None:  # A real node saves it at least when it matters.
-                    self._disk.stride_limit = self._limit.state_dict()
+                if self._sparse is not None:  # A real node saves it at least when it matters.
+                    self._disk.stride_limit = self._sparse.rounds.limit.state_dict()
                 return result
             case SaveSum():
                 return self._save(effect)
@@ -78,6 +81,8 @@ class SimulatedLedgerJobs:
     def _save(self, job: SaveSum) -> SumSaved:
         saved: SumSaved = self.model.learner.answer(job)
         self._unwritten.append((job.vector, self.model.store.latest))
+        if self._sparse is not None:
+            self._disk.kept = self._sparse.save_memory({}), self._sparse.keeper.weights or {}
         return saved
 
     def _restore(self, *, discard_progress: bool) -> None:

@@ -4,9 +4,10 @@
 
 In turn, seeds draw faults of the `links`, of unlike daemons (`members`), and of `scripts` that call
 `join`. With `--only gradients`, those scripts share their gradients. With `--only aggregation`,
-those daemons add their updates up in the network. With `--only damage`, the scripts find a file of
-their data directory flipped, truncated or removed, after a reboot or before a requeue. A seed takes
-5 to 40 CPU seconds. The exit status is 1 if a seed fails.
+those daemons add their updates up in the network, and with `--only reboot`, one reboots without
+peers. With `--only damage`, the scripts find a file of their data directory flipped, truncated or
+removed, after a reboot or before a requeue. A seed takes 5 to 40 CPU seconds. The exit status is 1
+if a seed fails.
 """
 
 import argparse
@@ -31,6 +32,7 @@ DRAWS = {
     "links": links_plan.draw,
     "members": members_plan.draw,
     "aggregation": members_plan.draw_with_aggregation,
+    "reboot": members_plan.draw_with_lone_reboot,
     "scripts": scripts_plan.draw,
     "gradients": scripts_plan.draw_with_gradients,
     "damage": scripts_plan.draw_with_damage,

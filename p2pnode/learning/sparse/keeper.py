@@ -13,7 +13,7 @@ It gives the model up if that is far worse on its own data than the current one.
 immature, or the data have changed.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 
@@ -28,7 +28,7 @@ from p2pnode.learning.scoring.scorer import Scorer, regression
 from p2pnode.learning.sparse.live_model import LiveModel
 from p2pnode.learning.sparse.vote import CROWD_MEMBERS_MIN
 from p2pnode.protocols.api.refit import LAYER_VALUES_MAX
-from p2pnode.protocols.encoding.streamed import StreamedModel
+from p2pnode.protocols.encoding.streamed import Source, StreamedModel
 from p2pnode.protocols.encoding.tensors import Model
 
 KEPT_KEY = "kept"  # In a checkpoint's state, and as the prefix of its tensors.
@@ -173,6 +173,10 @@ class Keeper:
         """Record that a refit has found the kept model to be better."""
         self._preferred_rounds = VERDICT_ROUNDS
 
+    def prefer_briefly(self) -> None:
+        """Record that a refit lacks a member, whose absence the rounds show only later."""
+        self._preferred_rounds = max(self._preferred_rounds, RETURN_ROUNDS)
+
     def demote(self) -> None:
         """Record that a refit has not found it to be better."""
         self._preferred_rounds = 0
@@ -224,7 +228,8 @@ class Keeper:
         if not self._missing_rounds and (kept is None or self._is_spare(kept)):
             self.keep(self._host.stash(self._model.shared_view()), is_from_refit=False)
         self._missing_rounds += 1
-        waited = self._missing_rounds - GRACE_ROUNDS
+        is_alone = self._members == 1 and not self._is_planned()  # It forgets within one round.
+        waited = self._missing_rounds - (1 if is_alone else GRACE_ROUNDS)
         if self._kept is None or not (waited >= 0 or self._preferred_rounds):
             return
         if not waited % CHECK_ROUNDS and self._is_far_behind(self._kept):
@@ -258,8 +263,17 @@ class Keeper:
 
     def load(self, file: CheckpointFile) -> None:
         """Undo `save`."""
-        state = file.state.get(KEPT_KEY, {})
-        self._usual_members = saved_members(file)
+
+        def source(name: str) -> Source:
+            own = f"{KEPT_KEY}.{name}"
+            return file.source(own) if own in file.names else file.served(name)
+
+        self.restore(file.state, source)
+
+    def restore(self, saved: Mapping[str, Json], source: Callable[[str], Source]) -> None:
+        """Take what `save` has returned. `source` returns a tensor of the kept model."""
+        state = saved.get(KEPT_KEY, {})
+        self._usual_members = state.get("members", 0)
         self.is_released = state.get("released", False)
         self.was_released = state.get("was_released", self.is_released)
         if "census" in state:
@@ -269,11 +283,7 @@ class Keeper:
         if "model" not in state:
             return
         statistics, steps, is_from_refit, rounds = state["model"]
-        sources = {
-            name: file.source(own) if own in file.names else file.served(name)
-            for name in self._model.shapes
-            for own in [f"{KEPT_KEY}.{name}"]
-        }
+        sources = {name: source(name) for name in self._model.shapes}
         self._kept = _Kept(
             weights=self._host.stash(StreamedModel(sources)),
             statistics=statistics,

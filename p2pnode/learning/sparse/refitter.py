@@ -143,6 +143,7 @@ class SparseRefitter(Refitter):
 
     def _use(self, job: UseLayer, work: Work | None) -> LayerUsed:
         keeper = self._keeper
+        serves_kept = self._is_fitted and self.weights is keeper.weights
         self._fitted = None
         if job.releases_absent:
             keeper.release()
@@ -163,6 +164,8 @@ class SparseRefitter(Refitter):
             self._keep(None if is_spoiled else work.snapshot)
         elif job.outcome is RefitOutcome.LATEST_IS_BEST:
             self._keep(None if work is None or is_worse_here else work.snapshot, is_fitted=False)
+        elif job.outcome is RefitOutcome.LACKS_MEMBERS and serves_kept and keeper.has_other_data:
+            keeper.prefer_briefly()
         elif self._has_lost(job.outcome, work):
             keeper.demote()
         return LayerUsed(is_refused=self._fitted is None, prefers_kept=keeper.preferred is not None)

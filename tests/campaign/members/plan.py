@@ -10,6 +10,7 @@ WORKLOAD_SEEDS = 3  # Few, so that many plans share a run without faults.
 FAULT_START_S = (10, 40)
 SETTLED_S = 50  # Until then, a member may be in its first ten rounds, which always pass.
 FAULT_S = (3, 40)  # Some are shorter than the patience, and some are longer.
+LONE_S = (20, 90)
 AGGREGATION_MEMBERS = 3
 
 
@@ -42,6 +43,7 @@ class Kind(StrEnum):
     # It starts once the others are idle, and has a steady stream of a few classes.
     STREAM = "streams"
     BROKEN_SENSOR = "gets bad data for good, and reboots,"  # At the fault's end.
+    LONE_REBOOT = "reboots without peers"  # It trains on by itself until the fault's end.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,6 +100,17 @@ def draw_with_aggregation(seed: int) -> Plan:
     """Like `draw`, for a run without plans, whose updates are added up in the network."""
     plan = _draw(seed, (Run.OPEN_ENDED, Run.OPEN_ENDED, Run.DEVICES))
     return replace(plan, workload=replace(plan.workload, aggregates=True))
+
+
+def draw_with_lone_reboot(seed: int) -> Plan:
+    """Return a run without plans, in which a member of a settled swarm reboots offline."""
+    workload = _draw(seed, (Run.OPEN_ENDED, Run.DEVICES)).workload
+    workload = replace(workload, has_sensor=False)
+    rng = random.Random(f"reboot {seed}")
+    start = SETTLED_S + rng.randrange(30)
+    end = start + rng.randint(*LONE_S)
+    fault = Fault(kind=Kind.LONE_REBOOT, member=rng.randrange(workload.size), start=start, end=end)
+    return Plan(workload=workload, faults=(fault,))
 
 
 def _draw(seed: int, runs: tuple[Run, ...]) -> Plan:

@@ -21,6 +21,8 @@ from tests.campaign.members.workload import held_out
 from tests.support.core import identity
 
 ACCURACY_LOSS_MAX = 0.05
+SERVED_LOSS_MAX = 0.02  # At any time after a reboot.
+SERVED_EVERY_S = 2
 END_S_MAX = 3 * RUN_S  # Beyond the faults, and the patience for each.
 SETTLE_S = 10
 STREAM_S = 60  # Then the streaming device must have converged, and the others have recovered.
@@ -48,6 +50,7 @@ class Check(StrEnum):
     STALL = "stall"
     KIND = "kind"
     BAD_DATA = "bad data"
+    SERVED = "served"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +70,7 @@ class Trial:
         gone = {fault.member for fault in plan.faults if fault.is_final}
         self._judged = tuple(sorted(set(range(plan.workload.size)) - gone))
         self._failures: dict[Check, str] = {}
+        self._accuracy_at_reboot: float | None = None
 
     def run(self) -> Outcome:
         """Train, and apply all checks."""
@@ -100,9 +104,10 @@ class Trial:
                     self.swarm.post(member.number, ev.Pause(True, ev.PauseReason.WAITING))
                 self._run_to(self.swarm.now + SETTLE_S)
             case Run.DEVICES:
-                self._run_to(RUN_S)
+                self._run_to(RUN_S + faults_s)
                 for fault in plan.faults:
-                    self._watch_stream(fault.member)
+                    if fault.kind is Kind.STREAM:
+                        self._watch_stream(fault.member)
 
     def worst_accuracy(self, members: tuple[int, ...]) -> float:
         """Return the lowest accuracy that one of these members serves, on the data of all."""
@@ -126,6 +131,8 @@ class Trial:
                 self._ban(fault.member)
         self.swarm.run_second()
         self._check_absences()
+        if not now % SERVED_EVERY_S:
+            self._check_served()
 
     def _begin(self, fault: Fault) -> None:
         swarm = self.swarm
@@ -143,6 +150,12 @@ class Trial:
                 swarm.start(fault.member)
             case Kind.BROKEN_SENSOR:
                 swarm.break_sensor(fault.member)
+            case Kind.LONE_REBOOT:
+                self._accuracy_at_reboot = self.worst_accuracy(self._judged)
+                swarm.crash(fault.member)
+                swarm.partition([fault.member])
+                swarm.streaming.add(fault.member)
+                swarm.start(fault.member)
 
     def _end(self, fault: Fault) -> None:
         match fault.kind:
@@ -155,6 +168,8 @@ class Trial:
             case Kind.BROKEN_SENSOR:
                 self.swarm.crash(fault.member)
                 self.swarm.start(fault.member)
+            case Kind.LONE_REBOOT:
+                self.swarm.heal()
 
     def _ban(self, number: int) -> None:
         """The creator bans a member as soon as it runs. That member goes on training."""
@@ -208,6 +223,13 @@ class Trial:
         share = (self.swarm.busy_s(number) - before_s) / WATCH_S
         if share > BUSY_SHARE_MAX:
             self._failures[Check.RESTS] = f"the streaming device trains {share:.0%} of the time"
+
+    def _check_served(self) -> None:
+        if (before := self._accuracy_at_reboot) is None or Check.SERVED in self._failures:
+            return
+        if (worst := self.worst_accuracy(self._judged)) < before - SERVED_LOSS_MAX:
+            detail = f"{worst:.1%} at {self.swarm.now:.0f} s, and {before:.1%} before the reboot"
+            self._failures[Check.SERVED] = detail
 
     def _check_absences(self) -> None:
         """A member without a fault may be called absent only by a member that is cut off."""

@@ -11,7 +11,9 @@ from torch.nn.functional import cross_entropy, mse_loss
 from p2pnode import Shard, Task
 from p2pnode.learning.sparse.keeper import Keeper
 from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.api.jobs import SolveLayer
 from p2pnode.protocols.api.refit import RefitOutcome
+from p2pnode.protocols.refit.occasions import ROUNDS_MIN
 from p2pnode.tasks.digits import digits
 from tests.protocols.refit.swarms import are_all_fitted, served
 from tests.support.core import identity
@@ -101,6 +103,37 @@ def test_a_reunion_with_a_member_that_has_trained_alone_spoils_nothing():
     assert watch(swarm, 12) > before - 0.02
     swarm.run_until(lambda: are_all_fitted(swarm) and not serves_earlier(swarm), 60)
     assert not swarm.faults
+
+
+def test_a_member_that_reboots_alone_never_serves_what_it_learns_there():
+    swarm = fitted_swarm()
+    before = worst(swarm)
+    swarm.post(2, ev.SaveRequested())
+    swarm.run(0.5)
+    swarm.stop(2)
+    swarm.partition([2])
+    swarm.start(2)
+    assert watch(swarm, 12) > before - 0.02
+
+
+def test_a_member_whose_links_break_during_a_refit_soon_leads_another():
+    swarm = fitted_swarm()
+    leaders = []
+
+    def cut_off_a_follower(number, job):
+        if isinstance(job, SolveLayer):
+            leaders.append(number)
+            if len(leaders) == 1:
+                swarm.partition([(number + 1) % 3])
+        return job
+
+    for node in swarm.running:
+        node.change_job = partial(cut_off_a_follower, node.number)
+    swarm.run_until(lambda: leaders, 30)
+    swarm.heal()
+    rounds = swarm[0].rounds
+    swarm.run_until(lambda: (leaders[0] + 1) % 3 in leaders, 30)
+    assert swarm[0].rounds - rounds < ROUNDS_MIN / 2
 
 
 def test_the_others_samples_stand_in_for_an_absent_members_classes(monkeypatch):
