@@ -46,7 +46,8 @@ class Ranks:
                 not all ranks make this call.
         """
         if dist.is_available() and dist.is_initialized():
-            return cls(model) if dist.get_world_size() > 1 else None
+            is_job = dist.get_world_size() > 1 or any(map(is_sharded, model.parameters()))
+            return cls(model) if is_job else None
         if "RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":
             raise ConfigError(
                 "this process is part of a distributed job",

@@ -59,7 +59,14 @@ def run_members(name: str, device: str, directory: Path) -> list[str]:
 
 @pytest.mark.parametrize("name", FORMS)
 def test_ends_with_identical_files_and_the_plain_accuracy(name: str, tmp_path: Path) -> None:
-    device = real_device(needs_gpu=FORMS[name].needs_gpu)
+    check_form(name, real_device(needs_gpu=FORMS[name].needs_gpu), tmp_path)
+
+
+def test_fsdp_with_one_rank_works_on_a_cpu_too(tmp_path: Path) -> None:
+    check_form("fsdp", "cpu", tmp_path)
+
+
+def check_form(name: str, device: str, tmp_path: Path) -> None:
     lines = "\n".join(run_members(name, device, tmp_path)).splitlines()
     members = [json.loads((tmp_path / f"{index}.json").read_text()) for index in range(MEMBERS)]
     files = {(tmp_path / f"{index}.safetensors").read_bytes() for index in range(MEMBERS)}
