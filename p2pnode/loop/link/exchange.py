@@ -87,6 +87,8 @@ class Exchange:
         self._unreported_s = 0.0
         self._publishing_times = deque([0.0] * RECENT_EXCHANGES, maxlen=RECENT_EXCHANGES)
         self._throttled_until = 0.0
+        self._stream: torch.Stream | None = None  # On which the learner was last used.
+        self._queued_steps = 0  # Since the last wait for the GPU.
 
     @contextmanager
     def reading(self) -> Iterator[None]:
@@ -94,7 +96,7 @@ class Exchange:
 
         Signal handlers wait too, because `suspend` needs the other thread.
         """
-        with deferring_handlers(), self._lock:
+        with deferring_handlers(), self._using_learner():
             self._readers += 1
             try:
                 with _own_modes(self._model.device):
@@ -103,12 +105,24 @@ class Exchange:
             finally:
                 self._readers -= 1
 
+    @contextmanager
+    def _using_learner(self) -> Iterator[None]:
+        """The lock orders only the launches of kernels, and each thread has its own GPU stream."""
+        with self._lock:
+            if self._model.device.type == "cuda":
+                stream = torch.accelerator.current_stream(self._model.device)
+                if self._stream is not None and self._stream != stream:
+                    stream.wait_stream(self._stream)
+                self._stream = stream
+            yield
+
     # Called by the loop's thread
 
     def record_step(self, seconds: float) -> None:
         """Record how long the script has computed since its last step."""
         self._step_times.append(seconds)
         self._unreported_s += seconds
+        self._queued_steps += 1
 
     def work(self) -> Callable[[], None] | None:
         """Return what `LoopModel.exchange` must run at this step, if anything."""
@@ -117,13 +131,16 @@ class Exchange:
         self._rounds.direct.is_throttled = time.monotonic() < self._throttled_until
         if not self._is_active or self._readers:
             return None
-        is_due = self._loop.steps >= self._rounds.due_step(self._port.terms)
-        return self._run if is_due or self._inbox or self._model.is_outdated else None
+        return self._run if self._is_due or self._inbox or self._model.is_outdated else None
 
     def backlog(self) -> Callable[[], None] | None:
         """Like `work`, only to give the parameters the updates that are already in the sum."""
         has_backlog = self._model.is_attached and self._model.is_outdated
         return partial(self._run, is_round=False) if has_backlog and self._is_active else None
+
+    @property
+    def _is_due(self) -> bool:
+        return self._loop.steps >= self._rounds.due_step(self._port.terms)
 
     @property
     def _is_active(self) -> bool:
@@ -141,13 +158,32 @@ class Exchange:
         if parameters.have_layers_changed():
             self.end()
             return
-        with self._lock, _own_modes(model.device), parameters.pinned(), model.between_steps():
+        if is_round and self._is_due:
+            self._await_steps()
+        with (
+            self._using_learner(),
+            _own_modes(model.device),
+            parameters.pinned(),
+            model.between_steps(),
+        ):
             if not is_round:
                 return
             self._absorb()
             started = time.thread_time()
             if self._publish():
                 self._throttle(time.thread_time() - started)
+
+    def _await_steps(self) -> None:
+        """Count the time of the kernels that steps have queued as theirs, not as the exchange's."""
+        if self._model.device.type == "cpu" or not self._queued_steps:
+            return
+        started = time.monotonic()
+        torch.accelerator.synchronize(self._model.device)
+        waited_s = time.monotonic() - started
+        for age in range(1, 1 + min(self._queued_steps, len(self._step_times))):
+            self._step_times[-age] += waited_s / self._queued_steps
+        self._unreported_s += waited_s
+        self._queued_steps = 0
 
     def _throttle(self, publishing_s: float) -> None:
         self._publishing_times.append(publishing_s)
@@ -184,7 +220,7 @@ class Exchange:
 
     def end(self) -> None:
         """Leave the parameters to the script. Local progress is no longer published."""
-        with deferring_handlers(), self._lock:
+        with deferring_handlers(), self._using_learner():
             self._has_ended = True
             self._model.materialize()
             self._learner.vote.end_correction()

@@ -5,11 +5,12 @@ import time
 import warnings
 from enum import IntEnum, auto
 
-from torch import Tensor
+from torch import OutOfMemoryError, Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, disputed_labels, with_hints
 from p2pnode.ipc.calls import ReportEvaluation
 from p2pnode.ipc.statistics import COUNT_MIN, StatisticsDisclosure
+from p2pnode.learning.costs import SMALLER_MODEL_HINT
 from p2pnode.learning.digest import weights_digest
 from p2pnode.loop.link.node_process import NodeProcess
 from p2pnode.loop.link.planned import RESULT_UNKNOWN
@@ -32,6 +33,7 @@ RUN_HAS_ENDED = with_hints(
     "warning: the other members have finished the run, so your further steps don't count",
     "end the training, so that the swarm closes and loads the final model",
 )
+MEMORY_HINTS = ("start the script again with smaller batches", SMALLER_MODEL_HINT)
 
 
 class _Next(IntEnum):
@@ -158,9 +160,10 @@ class Stepper:
             member.loop.exchange(exchange.work() if exchange else None)
         except (RuntimeError, MemoryError) as error:  # A script might catch it, and go on alone.
             self._lifecycle.abort()
+            lacks_memory = isinstance(error, OutOfMemoryError | MemoryError)
             raise P2PNodeError(
                 f"could not exchange updates ({error})",
-                "start the script again",
+                *(MEMORY_HINTS if lacks_memory else ["start the script again"]),
                 code=ErrorCode.TRAINER_FAILED,
             ) from error
 
