@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from p2pnode.learning.hooks.optimizer_hook import read_rate, scheduled_base_rate
+from p2pnode.learning.hooks.rates import read_rate, scheduled_base
 from p2pnode.learning.hooks.unsaved import unsaved
 from p2pnode.protocols.api.setup import INPUTS_MIN
 from p2pnode.protocols.encoding.tensors import parameters_of
@@ -33,7 +33,7 @@ def shared_ids(model: nn.Module, names: Collection[str]) -> set[int]:
 def base_rate(optimizer: Optimizer, shared: Collection[int]) -> float:
     """Return the highest base rate of the parameters with these ids, or 0 if it is unknown."""
     rates = (
-        scheduled_base_rate(group) or read_rate(group.get("lr"))
+        read_rate(scheduled_base(group)) or read_rate(group.get("lr"))
         for group in optimizer.param_groups
         if any(id(value) in shared for value in group["params"])
     )

@@ -21,6 +21,7 @@ from p2pnode.protocols.encoding.tensors import (
     blocks,
     is_sharded,
     layers_of,
+    local_part,
     parameters_of,
     raw_bytes,
     unused_prefixes,
@@ -241,5 +242,5 @@ def _sign_pattern(value: Tensor) -> tuple[torch.Size, bytes]:
 
 
 def _local_sample(value: Tensor) -> Tensor:
-    part = value.to_local() if is_sharded(value) else value  # type: ignore[attr-defined]
+    part = local_part(value)
     return sample_of(part).nan_to_num()

@@ -225,7 +225,7 @@ def state_of(module: nn.Module, names: Collection[str] | None = None) -> State:
         if value.dtype == torch.complex64 and value.layout == torch.strided:
             value = torch.view_as_real(value)
         _require_plain(name, value)
-        part = value.to_local() if is_sharded(value) else value  # type: ignore[attr-defined]
+        part = local_part(value)
         place = (
             (part.data_ptr(), value.shape, value.stride(), value.dtype) if part.numel() else (name,)
         )
@@ -284,6 +284,11 @@ def buffers_of(module: nn.Module) -> State:
 def is_sharded(value: Tensor) -> bool:
     """Return True if the tensor is sharded across processes, like FSDP's DTensor."""
     return hasattr(value, "full_tensor")
+
+
+def local_part(value: Tensor) -> Tensor:
+    """Return the part of a tensor that this process holds. It shares the tensor's memory."""
+    return value.to_local() if is_sharded(value) else value  # type: ignore[attr-defined]
 
 
 def whole(value: Tensor) -> Tensor:

@@ -224,6 +224,7 @@ class _HostGenerator(torch.Generator):
 def _patch_cuda_module() -> None:
     answers = {
         "is_available": True,
+        "is_initialized": True,
         "device_count": 1,
         "current_device": 0,
         "is_bf16_supported": True,

@@ -6,8 +6,8 @@ gradient with one number per tensor. That number is known for SGD, RMSprop and A
 measured for any other optimizer. Only parameters with far smaller gradients than their tensor's get
 less, because an adaptive optimizer would turn their correction into far too long steps.
 
-The hook runs after clipping, accumulation and the noise of a privacy budget, and needs no result
-from a GPU. Source: `protocols.sparse.drift`.
+The hook runs after clipping, accumulation and the noise of a privacy budget, and rarely needs a
+result from a GPU. Under FSDP, each rank corrects its own shards. Source: `protocols.sparse.drift`.
 
 L-BFGS infers the curvature from the gradients before and after its own step. The hook restarts it
 if the parameters have also moved otherwise, as by the peers' updates.
@@ -27,10 +27,18 @@ from torch.optim import LBFGS, SGD, Adam, AdamW, NAdam, Optimizer, RAdam, RMSpro
 
 from p2pnode.learning.checks import check_optimizer
 from p2pnode.learning.hooks.games import GameDetector
+from p2pnode.learning.hooks.rates import RateReader, scheduled_base
 from p2pnode.learning.hooks.scale_meter import ScaleMeter
 from p2pnode.learning.hooks.step_hook import StepArguments, StepHook, on_gradients
 from p2pnode.learning.running_statistics import GradientClipper, is_frozen
-from p2pnode.protocols.encoding.tensors import State, is_sharded, parameters_of, state_of
+from p2pnode.protocols.encoding.tensors import (
+    State,
+    is_sharded,
+    local_part,
+    parameters_of,
+    state_of,
+    whole,
+)
 
 KNOWN_OPTIMIZERS = (SGD, RMSprop, Adam, AdamW, NAdam, RAdam)
 UNCORRECTED_OPTIMIZERS = (LBFGS,)  # Its line search needs the true gradient.
@@ -44,6 +52,9 @@ RESTART_ITERATIONS_MIN = 5
 # dead units oscillate, and less costs accuracy on skewed labels.
 AMPLIFICATION_MAX = 3.0
 NORMS_MAX = 30  # Only these first steps count toward the steadiness, or long rounds would lack it.
+# After this many steps in a row without the hook, the loop replays a CUDA graph or a compiled step.
+# A `GradScaler` skips far fewer.
+UNSEEN_STEPS_MAX = 64
 
 _Group = dict[str, Any]
 
@@ -53,7 +64,8 @@ class Correction:
     """What to cancel in each step of a round.
 
     Attributes:
-        drift: How far a step at the highest learning rate drifts, in each parameter's shape.
+        drift: How far a step at the highest learning rate drifts, in the shape of this
+            process's part of each parameter.
         scales: Caches the gradient per step of each parameter for the round.
     """
 
@@ -87,6 +99,9 @@ class OptimizerHook(StepHook):
         self._delegated = WeakKeyDictionary[Optimizer, set[str]]()
         self._meters = WeakKeyDictionary[Optimizer, dict[str, ScaleMeter]]()
         self._games = GameDetector()
+        self._rates = RateReader()
+        self._unseen_steps = 0
+        self._is_replayed = False
         self._after_lbfgs: State = {}  # The parameters after their last step of L-BFGS.
         self.follow_model()
 
@@ -97,6 +112,11 @@ class OptimizerHook(StepHook):
     def begin_at(self, step: int) -> None:
         """Record the number of steps so far. Only a call before the first step has an effect."""
         self._has_missed_start |= step > 0 and not self._peak_rates
+
+    def count_loop_step(self) -> None:
+        """Record that a loop has taken a step, whether or not the hook has seen it."""
+        self._unseen_steps += 1
+        self._is_replayed |= self._unseen_steps > UNSEEN_STEPS_MAX
 
     def follow_model(self) -> None:
         """Find the parameters again, because a move or a cast may have replaced them."""
@@ -116,7 +136,7 @@ class OptimizerHook(StepHook):
         """True if nearly all gradients can be corrected, as far as the steps so far show."""
         sizes = {name: value.numel() for name, value in self.parameters.items()}
         known = sum(size for name, size in sizes.items() if name in self._peak_rates)
-        return known >= KNOWN_SHARE_MIN * sum(sizes.values())
+        return not self._is_replayed and known >= KNOWN_SHARE_MIN * sum(sizes.values())
 
     @property
     def can_correct(self) -> bool:
@@ -162,6 +182,8 @@ class OptimizerHook(StepHook):
         if self._current == id(optimizer) or not any(self._trained_by(optimizer)):
             return None
         check_optimizer(optimizer)
+        self._unseen_steps = 0
+        self._rates.count_step()
         self._current = id(optimizer)
         self._last_steppers |= {name: id(optimizer) for name, _, _ in self._trained_by(optimizer)}
         self._follow_warm_up(optimizer)
@@ -193,9 +215,10 @@ class OptimizerHook(StepHook):
                 meters[name].after_step()
 
     def _follow_warm_up(self, optimizer: Optimizer) -> None:
+        read = self._rates.read
         for group in optimizer.param_groups:
-            base = scheduled_base_rate(group) or read_rate(optimizer.defaults.get("lr"))
-            self.warm_up_rate = max(self.warm_up_rate, min(base, read_rate(group.get("lr"))))
+            base = read(scheduled_base(group)) or read(optimizer.defaults.get("lr"))
+            self.warm_up_rate = max(self.warm_up_rate, min(base, read(group.get("lr"))))
 
     def _have_moved(self, optimizer: Optimizer) -> bool:
         """A step that the hook has not seen counts as a move."""
@@ -235,7 +258,7 @@ class OptimizerHook(StepHook):
         for name, parameter, group in trained:
             gradient = parameter.grad
             is_sparse = gradient is not None and gradient.is_sparse
-            if is_sparse or is_sharded(parameter) or _is_for_graphs(group):
+            if is_sparse or (is_sharded(parameter) and not is_known):
                 continue
             peak_rate = self._update_peak_rate(name, optimizer, group)
             if gradient is None or not peak_rate:
@@ -255,9 +278,9 @@ class OptimizerHook(StepHook):
                 correction.drift[name] = drift  # One upload per round, if the model has moved.
                 scale = scale * _relative_scales(optimizer.state.get(parameter), group, drift)
                 sign = -1 if group.get("maximize") else 1
-                gradient.detach().addcmul_(drift, scale, value=sign / peak_rate)
+                local_part(gradient.detach()).addcmul_(drift, scale, value=sign / peak_rate)
             if meter:
-                meter.before_step(gradient, read_rate(group["lr"]), loss_scale)
+                meter.before_step(gradient, self._rates.read(group["lr"]), loss_scale)
 
     def _meter_of(self, optimizer: Optimizer, name: str, parameter: Tensor) -> ScaleMeter:
         meters = self._meters.setdefault(optimizer, {})
@@ -269,15 +292,15 @@ class OptimizerHook(StepHook):
         self, trained: list[tuple[str, Tensor, _Group]], loss_scale: Tensor | None
     ) -> None:
         """Record the gradients' norm if it is needed, and clip them once BatchNorm is frozen."""
+        is_whole = not any(is_sharded(parameter) for _, parameter, _ in trained)
         clips = any(map(is_frozen, self._norms))
-        needs_clipper = clips or self._has_batch_statistics
+        needs_clipper = is_whole and (clips or self._has_batch_statistics)
         if not (needs_clipper or self.correction.drift):
             return
         gradients = [
-            gradient.detach()
-            for _, parameter, group in trained
-            if (gradient := parameter.grad) is not None
-            if not (gradient.is_sparse or is_sharded(parameter) or _is_for_graphs(group))
+            local_part(gradient.detach())
+            for _, parameter, _ in trained
+            if (gradient := parameter.grad) is not None and not gradient.is_sparse
         ]
         if not gradients:
             return
@@ -291,32 +314,19 @@ class OptimizerHook(StepHook):
 
     def _update_peak_rate(self, name: str, optimizer: Optimizer, group: _Group) -> float:
         """A scheduler's base rate is also known in a warm-up, or after a restart."""
-        rate = float(group["lr"])
-        base = scheduled_base_rate(group)
+        rate = self._rates.read(group["lr"])
+        base = self._rates.read(scheduled_base(group))
         if not base and self._has_missed_start and name not in self._peak_rates:
-            base = _constructed_rate(optimizer)
+            base = self._constructed_rate(optimizer)
         if rate >= BASE_RATE_FRACTION_MIN * base:
             rate = max(rate, base)
         self._peak_rates[name] = max(self._peak_rates.get(name, 0.0), rate)
         return self._peak_rates[name]
 
-
-def read_rate(value: object) -> float:
-    """Return a learning rate, or 0 if there is none, or if reading it would wait for a GPU."""
-    if isinstance(value, Tensor) and value.is_cpu and value.numel() == 1:
-        value = value.item()
-    return float(value) if isinstance(value, Real) and 0 < float(value) < math.inf else 0.0
-
-
-def scheduled_base_rate(group: _Group) -> float:
-    """Return the rate that a scheduler scales in a parameter group, or 0 without a scheduler."""
-    return read_rate(group.get("max_lr", group.get("initial_lr")))
-
-
-def _constructed_rate(optimizer: Optimizer) -> float:
-    """Return the `lr` that an optimizer was made with, or 0 if its groups have their own."""
-    rates = {read_rate(group.get("lr")) for group in optimizer.param_groups}
-    return read_rate(optimizer.defaults.get("lr")) if len(rates) == 1 else 0.0
+    def _constructed_rate(self, optimizer: Optimizer) -> float:
+        """Return the `lr` that an optimizer was made with, or 0 if its groups have their own."""
+        rates = {self._rates.read(group.get("lr")) for group in optimizer.param_groups}
+        return self._rates.read(optimizer.defaults.get("lr")) if len(rates) == 1 else 0.0
 
 
 def _has_scale(optimizer: Optimizer) -> bool:
@@ -335,17 +345,11 @@ def _can_restart(optimizer: Optimizer) -> bool:
     return is_lbfgs and optimizer.param_groups[0]["max_iter"] >= RESTART_ITERATIONS_MIN
 
 
-def _is_for_graphs(group: _Group) -> bool:
-    """A CUDA graph would replay a stale correction, and reading its rate waits for the GPU."""
-    rate = group.get("lr")
-    return bool(group.get("capturable")) or (isinstance(rate, Tensor) and not rate.is_cpu)
-
-
 def _relative_scales(state: object, group: _Group, drift: Tensor) -> Tensor | float:
     """Return the factor on each parameter's correction that keeps it to `AMPLIFICATION_MAX`."""
     if not (isinstance(state, dict) and isinstance(group.get("eps"), Real)):
         return 1.0
-    moments: Any = state.get("exp_avg_sq", state.get("square_avg"))
+    moments: Any = local_part(state.get("exp_avg_sq", state.get("square_avg")))
     if type(moments) is not type(drift):
         return 1.0  # There are none, or they are quantized.
     if (moments.shape, moments.device) != (drift.shape, drift.device):
@@ -357,21 +361,28 @@ def _relative_scales(state: object, group: _Group, drift: Tensor) -> Tensor | fl
 def _gradient_per_step(optimizer: Optimizer, group: _Group, parameter: Tensor) -> Tensor:
     """Return the constant gradient that lowers a parameter by the learning rate in each step.
 
-    The result has shape (). It is 0 if the optimizer's state is unknown or has overflowed.
+    The result has shape (). It is 0 if the optimizer's state is unknown or has overflowed. For a
+    sharded parameter, this is a collective call.
     """
     state = optimizer.state.get(parameter, {})
     scale: Tensor
     if isinstance(optimizer, SGD):
-        scale = parameter.new_ones((), dtype=torch.float32)
+        scale = torch.ones((), dtype=torch.float32, device=parameter.device)
         if group["momentum"] and group["dampening"] < 1:
             scale /= 1 - group["dampening"]
     elif "square_avg" in state:
-        scale = state["square_avg"].sqrt().mean(dtype=torch.float32) + group["eps"]
+        scale = _mean_root(state["square_avg"]) + group["eps"]
     elif "exp_avg_sq" in state:
         # The step is still 0 if a `GradScaler` has skipped all steps.
         steps = torch.as_tensor(state["step"]).clamp(min=1)
         bias = (1 - group["betas"][1] ** steps) ** 0.5
-        scale = state["exp_avg_sq"].sqrt().mean(dtype=torch.float32) / bias + group["eps"]
+        scale = _mean_root(state["exp_avg_sq"]) / bias + group["eps"]
     else:
-        scale = parameter.new_zeros((), dtype=torch.float32)
+        scale = torch.zeros((), dtype=torch.float32, device=parameter.device)
     return scale.nan_to_num(posinf=0.0) * float(1 - group.get("momentum", 0.0))
+
+
+def _mean_root(moments: Tensor) -> Tensor:
+    if is_sharded(moments):  # The mean of unequal shards would gather them.
+        return whole(moments.sqrt().sum(dtype=torch.float32)) / moments.numel()
+    return moments.sqrt().mean(dtype=torch.float32)

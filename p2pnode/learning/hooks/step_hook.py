@@ -1,4 +1,4 @@
-"""Run code around each optimizer step of this process, except for compiled steps."""
+"""Run code around each optimizer step of this process, except for compiled or captured steps."""
 
 import threading
 import weakref
@@ -67,6 +67,11 @@ def on_gradients(
     return args, kwargs | {"closure": extended_closure}
 
 
+def _is_capturing() -> bool:
+    """A CUDA graph would replay a hook's stale values, and its capture fails if the host waits."""
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
+
+
 class _Dispatcher:
     """Calls all installed hooks from one pair of PyTorch's global hooks.
 
@@ -92,7 +97,7 @@ class _Dispatcher:
                 self._handles.close()
 
     def _active(self) -> list[StepHook]:
-        if torch.compiler.is_compiling():
+        if torch.compiler.is_compiling() or _is_capturing():
             return []
         return [hook for reference in self._hooks.copy() if (hook := reference())]
 

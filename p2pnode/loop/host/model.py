@@ -130,6 +130,7 @@ class LoopModel:
             self.refit_source.after_step()
             self.averages.after_step()
             self._hooks = self._hooks or self.optimizers.install()
+            self.optimizers.count_loop_step()
         self.parameters.masters.after_step()
         if loss is not None:
             self.losses.add(loss)

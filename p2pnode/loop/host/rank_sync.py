@@ -13,12 +13,12 @@ import torch
 from p2pnode.learning.changes import Changes
 from p2pnode.learning.hooks.optimizer_hook import Correction
 from p2pnode.learning.running_statistics import RunningStatistics
-from p2pnode.loop.distributed.ranks import Ranks
+from p2pnode.loop.distributed.ranks import Ranks, placed_like
 from p2pnode.loop.host.changes import broadcast_changes
 from p2pnode.loop.host.parameters import SharedParameters
 from p2pnode.loop.host.unshared import UnsharedTensors
 from p2pnode.protocols.api.jobs import PooledStatistics
-from p2pnode.protocols.encoding.tensors import Model
+from p2pnode.protocols.encoding.tensors import Model, local_part
 
 
 class _Change(IntEnum):
@@ -56,8 +56,7 @@ class RankSync:
         self._replacement = state
 
     def request_correction(self, correction: Correction) -> None:
-        if not self.ranks.is_sharded:
-            self._corrections.append(correction)
+        self._corrections.append(correction)
 
     def drop_correction(self) -> None:
         self._corrections.clear()
@@ -76,16 +75,18 @@ class RankSync:
         return bool(self.ranks.broadcast_int(len(self._corrections)))
 
     def broadcast_correction(self) -> Correction:
-        """Return that correction on all ranks."""
+        """Return that correction on all ranks. Each gets only its part of a sharded tensor."""
         ranks = self.ranks
         sent = self._corrections.pop() if ranks.is_leader else Correction()
         live = self._parameters.live()
         # This dtype takes half a copy, and unlike float16 it can hold the drift of a small step.
         like = {
-            name: live[name].new_empty((), dtype=torch.bfloat16).expand_as(live[name])
+            name: torch.empty((), dtype=torch.bfloat16, device=value.device).expand(value.shape)
             for name in ranks.broadcast_names(sent.drift, among=list(live))
+            for value in [live[name]]
         }
-        drift = dict(ranks.broadcast_state(sent.drift if ranks.is_leader else None, like))
+        received = ranks.broadcast_state(sent.drift if ranks.is_leader else None, like)
+        drift = {name: local_part(placed_like(value, live[name])) for name, value in received}
         return Correction(drift)
 
     def statistics_of_rank_zero(

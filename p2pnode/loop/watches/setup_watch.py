@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.ipc.calls import CheckSetup
 from p2pnode.learning.checks import check_optimizer, describe_outsiders, optimized_by
-from p2pnode.learning.hooks.optimizer_hook import read_rate
+from p2pnode.learning.hooks.rates import read_rate
 from p2pnode.learning.hooks.step_hook import StepHook, trains_any
 from p2pnode.learning.setup import InputMeter, base_rate, shared_ids
 from p2pnode.learning.traits import names_in_data

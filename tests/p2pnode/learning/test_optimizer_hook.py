@@ -2,12 +2,14 @@
 
 import itertools
 import math
+import warnings
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -17,7 +19,7 @@ from torch.optim.lr_scheduler import LinearLR, OneCycleLR
 from torch.testing import assert_close
 
 from p2pnode.learning.hooks.games import GAME_TURNS, TURN_STEPS_MAX
-from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
+from p2pnode.learning.hooks.optimizer_hook import UNSEEN_STEPS_MAX, Correction, OptimizerHook
 from p2pnode.learning.hooks.scale_meter import STEPS_MIN
 from p2pnode.learning.sharing import select_shared
 from p2pnode.protocols.encoding.tensors import state_of
@@ -418,6 +420,43 @@ def test_half_precision_gradients_are_corrected_at_a_tiny_rate(
     assert_close(model.weight.grad, SLOPE.to(dtype) / 2)
 
 
+def test_a_loop_whose_steps_are_replayed_is_not_corrected(
+    model: Slope, hook: OptimizerHook
+) -> None:
+    optimizer = SGD(model.parameters(), RATE)
+    for _ in range(2 * UNSEEN_STEPS_MAX):
+        train(model, optimizer)
+        hook.count_loop_step()
+    assert hook.can_correct
+
+    for _ in range(UNSEEN_STEPS_MAX):
+        hook.count_loop_step()
+    train(model, optimizer)  # Such as a last batch of another size.
+    assert not hook.can_correct
+
+
+def rest_of_gradient(*, is_capturing: bool) -> list[float]:
+    model = Slope().cuda()
+    optimizer = Adam(model.parameters(), torch.tensor(RATE, device="cuda"), capturable=True)
+    hook = OptimizerHook(model, ["weight"])
+    with hook.install():
+        hook.correct(Correction({"weight": train(model, optimizer, steps=30)}))
+        with patch("torch.cuda.is_current_stream_capturing", return_value=is_capturing):
+            train(model, optimizer)
+    return model.weight.grad.tolist()
+
+
+@pytest.mark.quality
+def test_a_capturable_optimizer_is_corrected_unless_a_graph_captures_it() -> None:
+    with gpu_process(is_emulated=True) as gpu:
+        gpu.run(warnings.filterwarnings, "ignore", "This instance was constructed with capturable")
+        eager = gpu.run(rest_of_gradient, is_capturing=False)
+        captured = gpu.run(rest_of_gradient, is_capturing=True)
+
+    assert_close(torch.tensor(eager), ADAPTIVE_REST, atol=0.005, rtol=0)
+    assert_close(torch.tensor(captured), SLOPE)
+
+
 def waits_per_step(*, drift_on: str, rate_on: str) -> tuple[int, bool]:
     """Return how often the hook waits for the GPU, and whether it has changed the gradient."""
     model = Slope().cuda()
@@ -441,7 +480,7 @@ def test_a_step_does_not_wait_for_the_gpu() -> None:
         moved_after_join = gpu.run(waits_per_step, drift_on="cpu", rate_on="cpu")
         rate_on_gpu = gpu.run(waits_per_step, drift_on="cuda", rate_on="cuda")
 
-    assert (usual, moved_after_join, rate_on_gpu) == ((0, True), (0, True), (0, False))
+    assert (usual, moved_after_join, rate_on_gpu) == ((0, True), (0, True), (0, True))
 
 
 # Trainers

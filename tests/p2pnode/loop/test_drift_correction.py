@@ -3,6 +3,7 @@
 import gc
 import math
 from contextlib import ExitStack
+from copy import deepcopy
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,10 +17,11 @@ from torch.testing import assert_close
 from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import RANK_SYNC_INTERVAL, LoopModel
+from p2pnode.protocols.encoding.tensors import whole
 from p2pnode.protocols.sparse import model as sparse_model
 from tests.p2pnode.loop.quadratics import ADAM, ROUNDS, Pair
 from tests.support.gpu import gpu_process, record_traffic
-from tests.support.ranks import finish_rank, gathered, run_job, start_rank
+from tests.support.ranks import distribute, finish_rank, gathered, run_job, start_rank
 from tests.support.sites import Site
 from tests.support.slope import RATE, SLOPE, Slope, half_correction, train
 
@@ -152,3 +154,37 @@ def correct_ranks(dtype: torch.dtype, rate: float) -> None:
 @pytest.mark.parametrize(("dtype", "rate"), [(torch.float32, 0.01), (torch.float16, 1e-6)], ids=str)
 def test_ranks_stay_identical_while_they_are_corrected(dtype: torch.dtype, rate: float) -> None:
     run_job(correct_ranks, dtype, rate)
+
+
+def train_corrected(model: nn.Module, ranks: Ranks | None) -> Tensor:
+    """Return the weights after some steps on one batch, of which the last are corrected."""
+    loop = LoopModel(model, frozenset({"weight", "bias"}), ranks)
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    drift = {"weight": torch.full((3, 4), 2**-8), "bias": torch.tensor([1, -1, 2]) * 2**-8}
+    inputs = torch.linspace(1, 2, 8).view(2, 4)
+    for step in range(20):
+        if step == 5:
+            is_leader = ranks is None or ranks.is_leader
+            loop.exchange(partial(loop.correct, Correction(drift)) if is_leader else None)
+        optimizer.zero_grad()
+        model(inputs).sum().backward()
+        optimizer.step()
+        loop.step(None)
+    assert loop.optimizers.can_correct
+    assert loop.optimizers.gradient_scale() > 0
+    loop.end()
+    return torch.cat([whole(value).flatten() for value in model.parameters()])
+
+
+def correct_shards() -> None:
+    start_rank()
+    torch.manual_seed(0)
+    plain = nn.Linear(4, 3)  # The ranks get two rows and one row.
+    sharded = distribute(deepcopy(plain), "fsdp")
+    assert_close(train_corrected(sharded, Ranks(sharded)), train_corrected(plain, None))
+    finish_rank()
+
+
+@pytest.mark.long
+def test_a_sharded_model_is_corrected_like_a_whole_one() -> None:
+    run_job(correct_shards)
