@@ -165,7 +165,8 @@ class RunningStatistics:
         ]
         # Members' own counts would keep their files from being the same.
         counters = (layer.num_batches_tracked for layer in self._layers())
-        return moments + [(each, torch.tensor(0)) for each in counters if each is not None]
+        zero = torch.tensor(0, device="cpu")
+        return moments + [(each, zero) for each in counters if each is not None]
 
 
 def saved_statistics(file: CheckpointFile) -> PooledStatistics:
@@ -185,7 +186,7 @@ class GradientClipper:
 
     def __init__(self) -> None:
         self._steps = 0
-        self._usual = torch.zeros(())
+        self._usual = torch.zeros((), device="cpu")
         self._measured = self._usual  # Before any clipping. The usual norm never falls below it.
 
     def on_gradients(self, gradients: Sequence[Tensor], norm: Tensor, *, clips: bool) -> None:

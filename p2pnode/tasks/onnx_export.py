@@ -30,7 +30,7 @@ class _FlatModel(nn.Module):
     def __init__(self, model: nn.Module, example: Any) -> None:
         super().__init__()
         self.model = model
-        self._nesting = map_tensors(example, lambda _: torch.empty(0))
+        self._nesting = map_tensors(example, lambda _: torch.empty(0, device="cpu"))
 
     def forward(self, *tensors: Tensor) -> tuple[Tensor, ...]:
         remaining = iter(tensors)

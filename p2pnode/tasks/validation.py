@@ -137,7 +137,7 @@ def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool
             raise RewardError(
                 with_hints(f"reward is {value}", "return one finite number for a batch")
             )
-        return torch.tensor(-value, dtype=torch.float64)
+        return torch.tensor(-value, dtype=torch.float64, device="cpu")
 
     task = replace(
         task, loss=loss, metric=task.metric or Metric(reward_on_cpu, "reward", is_mean=True)
@@ -458,8 +458,8 @@ def _broadcasting_remedy(loss: Callable[[Any, Any], Tensor], outputs: Any, targe
         return ""
     if {outputs.dim(), targets.dim()} != {1, 2} or outputs.numel() != targets.numel():
         return ""
-    trial_outputs = torch.tensor([0, 1]).to(outputs).reshape(2, *outputs.shape[1:])
-    trial_targets = torch.tensor([0, 1]).to(targets).reshape(2, *targets.shape[1:])
+    trial_outputs = torch.tensor([0, 1], device="cpu").to(outputs).reshape(2, *outputs.shape[1:])
+    trial_targets = torch.tensor([0, 1], device="cpu").to(targets).reshape(2, *targets.shape[1:])
     # A loss may need more than two samples.
     with suppress(Exception), warnings.catch_warnings(action="ignore"):
         baseline = float(loss(trial_outputs, trial_targets))

@@ -92,7 +92,7 @@ class Int8:
             piece = (
                 part
                 if spec.dtype == torch.float32
-                else torch.empty(part.shape, dtype=torch.float32)
+                else torch.empty(part.shape, dtype=torch.float32, device="cpu")
             )
             # Copying a tensor onto itself is free.
             part.copy_(piece.copy_(numbers[rows]).mul_(scales[rows, None]))

@@ -24,7 +24,7 @@ from p2pnode.protocols.encoding.tensors import (
 
 ALIGNMENT = 8  # Bytes. This is the widest element, so every tensor can be used in place.
 
-assert torch.ones(1, dtype=torch.int16).view(torch.uint8)[0] == 1, (
+assert torch.ones(1, dtype=torch.int16, device="cpu").view(torch.uint8)[0] == 1, (
     "models are sent as little-endian buffers, but this machine is big-endian"
 )
 
@@ -68,7 +68,7 @@ class Plain:
 
 def _tensor(spec: TensorSpec, piece: memoryview) -> Tensor:
     if not spec.size:
-        return torch.empty(spec.shape, dtype=spec.dtype)
+        return torch.empty(spec.shape, dtype=spec.dtype, device="cpu")
     raw = torch.frombuffer(bytearray(piece) if piece.readonly else piece, dtype=torch.uint8)
     if raw.data_ptr() % spec.dtype.itemsize:
         # A view into the middle of another buffer: vector instructions may need it aligned.

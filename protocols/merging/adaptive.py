@@ -269,10 +269,8 @@ def _in_canonical_order(chain: Chain, merged: State, orders: Sequence[Sequence[O
         return merged
     # From the local order to that of each model.
     choices = [[torch.argsort(order) for order in matching] for matching in orders]
-    ranks = [
-        _rank(chain, merged, order)
-        for order in (torch.arange(chain.widths[0]), *(choice[0] for choice in choices))
-    ]
+    unchanged = torch.arange(chain.widths[0], device="cpu")
+    ranks = [_rank(chain, merged, order) for order in (unchanged, *(each[0] for each in choices))]
     best = ranks.index(max(ranks))
     if ranks[best] > ranks[0] + RANK_TOLERANCE * math.sqrt(chain.widths[0]):
         return dict(reordered(chain, merged, choices[best - 1]))
@@ -286,6 +284,5 @@ def _rank(chain: Chain, model: Model, order: Order) -> float:
     """
     axis = next(axis for axis in chain.axes if axis.layer == 0 and axis.dim == 0)
     norms = model[axis.name].flatten(1).float().square().sum(1).cpu().double()[order]
-    return float(norms @ torch.arange(len(norms), dtype=torch.float64)) / max(
-        float(norms.sum()), 1e-300
-    )
+    places = torch.arange(len(norms), dtype=torch.float64, device="cpu")
+    return float(norms @ places) / max(float(norms.sum()), 1e-300)

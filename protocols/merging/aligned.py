@@ -108,7 +108,7 @@ def match(schema: Schema, chain: Chain, local: Model, model: Model) -> list[Orde
         for spec in schema.tensors
         if spec.role not in LOCAL_ROLES
     }
-    orders = [torch.arange(width) for width in chain.widths]
+    orders = [torch.arange(width, device="cpu") for width in chain.widths]
     last_scores: dict[int, Scores] = {}
 
     def similarities(axis: Axis) -> Tensor:

@@ -11,7 +11,7 @@ Source: Ainsworth, Hayase and Srinivasa 2022 (*Git Re-Basin*), section 2 and its
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import pairwise
 
 import torch
@@ -133,15 +133,15 @@ def is_permutation_invariant(
         return float((found.cpu().double() - expected.cpu().double()).norm())
 
     rng = torch.Generator().manual_seed(0)
+    shuffle = partial(torch.randperm, generator=rng, device="cpu")
     others = {
-        name: value.flatten()[torch.randperm(value.numel(), generator=rng)].view_as(value)
-        for name, value in model.items()
+        name: each.flatten()[shuffle(each.numel())].view_as(each) for name, each in model.items()
     }
     # Relative to the change that unrelated weights cause.
     bound = OUTPUT_TOLERANCE * change(others)
     for seed in range(NUM_PERMUTATION_CHECKS):
         rng.manual_seed(seed)
-        orders = [torch.randperm(width, generator=rng) for width in chain.widths]
+        orders = [shuffle(width) for width in chain.widths]
         if not change(dict(reordered(chain, model, orders))) < bound:
             return False
     return True
@@ -159,7 +159,7 @@ def take(value: Tensor, axis: Axis, order: Order) -> Tensor:
 
 def moves(order: Order) -> bool:
     """Return True if `order` moves any unit."""
-    return not torch.equal(order, torch.arange(len(order)))
+    return not torch.equal(order, torch.arange(len(order), device="cpu"))
 
 
 def _grouped(schema: Schema) -> dict[str, list[TensorSpec]]:

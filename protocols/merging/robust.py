@@ -47,7 +47,7 @@ def sample_points(schema: Schema, local: Model, received: Sequence[Model]) -> Te
 
 def _sample(schema: Schema, model: Model) -> Tensor:
     """Return the first elements of each tensor, scaled to represent the whole tensor."""
-    fractions = [torch.zeros(1, dtype=torch.float64)]
+    fractions = [torch.zeros(1, dtype=torch.float64, device="cpu")]
     for spec in schema.tensors:
         if spec.role is Role.WEIGHT and spec.numel:
             part = first_elements(spec, model)

@@ -23,7 +23,7 @@ UNPACKED_DEVICE = 1 << 26  # 256 MiB, since a GPU prefers a few large steps.
 def add(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64]) -> None:
     """Add up to `ENTRIES_MAX` weighted directions to int32 `values`, in place and modulo 2^32."""
     assert len(keys) <= ENTRIES_MAX
-    shifted = torch.from_numpy(weights)[None] >> torch.arange(0, 32, 8)[:, None]
+    shifted = torch.from_numpy(weights)[None] >> torch.arange(0, 32, 8, device="cpu")[:, None]
     limbs = (shifted & 255).float().to(values.device)
     count = values.numel()
     total = signed(int(weights.sum()))

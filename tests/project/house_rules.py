@@ -66,6 +66,9 @@ PICKLE_MODULES = frozenset(
     {"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "joblib", "marshal", "shelve"}
 )
 EVAL_CALLS = frozenset({"eval", "exec", "compile", "__import__"})
+TENSOR_FACTORIES = re.compile(
+    r"torch\.(arange|empty|eye|full|linspace|ones|rand|randint|randn|randperm|tensor|zeros)"
+)
 
 MODEL_STATE_FIELDS = frozenset(field.name for field in fields(ModelState))
 _END = ("end_digest", "has_finished")  # A node has only one of the modes that train.
@@ -291,6 +294,16 @@ def hidden_file_errors(source: Source) -> Iterator[str]:
     for match in re.finditer(r"(?<!os\.path)(?<!`Path)\.(exists|is_file)\b", source.text):
         line = source.text.count("\n", 0, match.start()) + 1
         yield f"{source.path}:{line}: Path.{match[1]} hides errors; use p2pnode.paths.{match[1]}"
+
+
+def tensors_on_the_default_device(source: Source) -> Iterator[str]:
+    """Find new tensors that would follow a user's `torch.set_default_device`."""
+    if "recipes" in Path(source.path).parts or source.top_level == "simulations":
+        return
+    for node in ast.walk(source.tree):
+        is_new = isinstance(node, ast.Call) and TENSOR_FACTORIES.fullmatch(ast.unparse(node.func))
+        if is_new and not any(each.arg == "device" for each in node.keywords):
+            yield f"{source.path}:{node.lineno}: pass device="
 
 
 def missing_docstring(source: Source) -> Iterator[str]:

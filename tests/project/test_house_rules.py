@@ -24,6 +24,7 @@ PRODUCT_RULES = (
     house_rules.side_effects,
     house_rules.unsafe_deserialization,
     house_rules.hidden_file_errors,
+    house_rules.tensors_on_the_default_device,
 )
 GENERAL_RULES = (house_rules.missing_docstring, house_rules.unqualified_imports)
 
@@ -71,6 +72,7 @@ def test_nothing_imports_a_test_module() -> None:
         (house_rules.unsafe_deserialization, "p2pnode/a.py", "eval('1')"),
         (house_rules.unsafe_deserialization, "p2pnode/a.py", "np.load('x', allow_pickle=True)"),
         (house_rules.hidden_file_errors, "p2pnode/a.py", "(directory / KEY).exists()"),
+        (house_rules.tensors_on_the_default_device, "protocols/a.py", "torch.arange(3)"),
         (house_rules.missing_docstring, "p2pnode/a.py", "x = 1"),
         (house_rules.unqualified_imports, "tests/a.py", "import protocols"),
         (house_rules.imports_between_tests_and_benchmarks, "tests/a.py", "import benchmarks.store"),

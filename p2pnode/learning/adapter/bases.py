@@ -65,10 +65,11 @@ class _Moments:
         positions = weights.nonzero().flatten()
         weights = weights[positions]
         if len(positions) > POSITIONS_MAX:  # Stratified sampling.
-            marks = (torch.arange(POSITIONS_MAX) + torch.rand(POSITIONS_MAX)) / POSITIONS_MAX
+            offsets = torch.rand(POSITIONS_MAX, device="cpu")
+            marks = (torch.arange(POSITIONS_MAX, device="cpu") + offsets) / POSITIONS_MAX
             drawn = torch.searchsorted(weights.double().cumsum(0) / total, marks.double())
             positions = positions[drawn.clamp(max=len(positions) - 1)]
-            weights = torch.full((POSITIONS_MAX,), total / POSITIONS_MAX)
+            weights = torch.full((POSITIONS_MAX,), total / POSITIONS_MAX, device="cpu")
         indices = torch.unravel_index(positions.to(inputs.device), shape)
         fields = _receptive_fields(layer, inputs) if gradient.dim() > 1 else inputs[None]
         rows = fields[indices].flatten(1).cpu().double()

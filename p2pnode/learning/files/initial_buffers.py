@@ -111,7 +111,7 @@ class InitialBuffers:
         for name, value in sorted(self._live().items(), key=lambda item: item[1].numel()):
             if self.is_private:
                 if name in persistent:
-                    tensors[_WITHHELD + name] = torch.zeros(1)
+                    tensors[_WITHHELD + name] = torch.zeros(1, device="cpu")
                 continue
             # As in float32, so that members of all precisions send the same buffers.
             size = value.numel() * (4 if value.dtype in FLOATS else value.element_size())

@@ -237,7 +237,7 @@ class LocalSteps:
             optimizer.zero_grad()
             losses.append(self._backward(indices, batch))
             self._finish_gradients()
-            return torch.tensor(losses[-1])
+            return torch.tensor(losses[-1], device="cpu")
 
         optimizer.step(closure)  # type: ignore[arg-type]
         return losses[0]

@@ -37,7 +37,7 @@ def save_rng_state(device: torch.device, shard_rng: np.random.Generator, tensors
     algorithm, keys, position, has_gauss, gauss = np.random.get_state(legacy=True)
     version, words, next_gauss = random.getstate()
     tensors["rng.numpy"] = torch.from_numpy(np.asarray(keys, np.uint32))
-    tensors["rng.python"] = torch.tensor(words, dtype=torch.int64)
+    tensors["rng.python"] = torch.tensor(words, dtype=torch.int64, device="cpu")
     return {
         "numpy": [str(algorithm), int(position), int(has_gauss), float(gauss)],
         "python": [version, next_gauss],
