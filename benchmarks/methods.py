@@ -12,7 +12,7 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from statistics import fmean
 
@@ -21,7 +21,7 @@ from torch.optim import SGD
 import p2pnode
 from benchmarks.common.jobs import Measurement
 from benchmarks.common.records import Record, Runs, cell, markdown, standard_error
-from benchmarks.common.simulation import simulate
+from benchmarks.common.simulation import cached_baseline, simulate
 from p2pnode.figures import COLORS, figure_axes
 from p2pnode.simulations.result import Point
 from p2pnode.tasks.images import plain_fashion_mnist
@@ -118,14 +118,18 @@ def measure(seed: int) -> Record:
     """Return each method's points: the rounds, the nodes' mean accuracy and the traffic."""
     points = defaultdict(list)
     for (method, rounds), (variant, rate) in TUNED.items():
-        end = train(variant, rate, rounds=rounds, seed=seed)
-        point = {
-            "rounds": rounds,
-            "accuracy": round(100 * end.accuracy_mean, 2),
-            "sent_mb": round(end.bytes / NODES / 1e6, 3),
-        }
-        points[method].append(point)
+        run = partial(_point, variant, rate, rounds=rounds, seed=seed)
+        points[method].append(run() if method in MODES else cached_baseline(run))
     return dict(points)
+
+
+def _point(variant: str, rate: float, *, rounds: int, seed: int) -> Record:
+    end = train(variant, rate, rounds=rounds, seed=seed)
+    return {
+        "rounds": rounds,
+        "accuracy": round(100 * end.accuracy_mean, 2),
+        "sent_mb": round(end.bytes / NODES / 1e6, 3),
+    }
 
 
 MEASUREMENTS = [Measurement(name="methods/all", run=measure, minutes=2.5)]

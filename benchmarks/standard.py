@@ -3,24 +3,29 @@
 from collections.abc import Mapping
 from functools import partial
 
+from benchmarks import ROOT
 from benchmarks.common.jobs import Measurement
 from benchmarks.common.records import Record, Runs, cell, markdown
-from benchmarks.common.simulation import simulate
+from benchmarks.common.simulation import cached_baseline, simulate
 from p2pnode.simulations.scenarios.loading import read_file
 
+SCENARIOS = ROOT / "simulations" / "scenarios"
 METHODS = {"p2pnode": "", "FedAvg": "fedavg"}
 
 
 def measure(scenario: str, keys: Record, seed: int) -> Record:
     """Return each method's traffic, and the accuracy of its worst node."""
-    figures = {}
+    figures: Record = {}
     for method, baseline in METHODS.items():
-        arms = {method: keys | {"baseline": baseline}}
-        runs = simulate(scenario=scenario, arms=arms, seed=seed)
-        end = runs[method].series[-1]
-        figures[f"{method}, %"] = round(100 * end.accuracy_min, 2)
-        figures[f"{method}, MB in all"] = round(end.bytes / 1e6, 1)
+        run = partial(_run, scenario, keys | {"baseline": baseline}, seed)
+        end = cached_baseline(run, SCENARIOS / f"{scenario}.toml") if baseline else run()
+        figures |= {f"{method}, {unit}": value for unit, value in end.items()}
     return figures
+
+
+def _run(scenario: str, keys: Record, seed: int) -> Record:
+    end = simulate(scenario=scenario, arms={"only": keys}, seed=seed)["only"].series[-1]
+    return {"%": round(100 * end.accuracy_min, 2), "MB in all": round(end.bytes / 1e6, 1)}
 
 
 MEASUREMENTS = [

@@ -19,6 +19,7 @@ from torch.nn.functional import cross_entropy, gelu
 from benchmarks import ROOT
 from p2pnode import BalancedCrossEntropy, Shard, SubspaceAdapter, Task
 
+EXAMPLE = ROOT / "examples" / "tasks" / "reviews.py"
 REVIEWS = 5000
 TEST_REVIEWS = 1000
 ENCODING_BATCH_SIZE = 16
@@ -81,7 +82,7 @@ class LastLayers(nn.Module):
 @cache
 def example() -> Any:
     """Import examples/tasks/reviews.py, which needs `transformers`."""
-    return SimpleNamespace(**runpy.run_path(str(ROOT / "examples" / "tasks" / "reviews.py")))
+    return SimpleNamespace(**runpy.run_path(str(EXAMPLE)))
 
 
 @cache

@@ -7,6 +7,7 @@ server, and four clients with p2pnode's shards and loss, which all probe the sam
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
+from pathlib import Path
 
 import torch
 from torch import Tensor, nn
@@ -14,7 +15,9 @@ from torch import Tensor, nn
 from benchmarks.common.jobs import Measurement
 from benchmarks.common.records import Record, Runs, cell, markdown
 from benchmarks.scalars import reviews, swarms
+from benchmarks.workloads.cache import cached
 from p2pnode import Shard, Task
+from p2pnode.tasks import balanced
 from p2pnode.tasks.balanced import training_without_gradients
 from p2pnode.tasks.evaluation import trained_parameters
 
@@ -24,7 +27,7 @@ STEPS = 600
 PASSES = 2 * NODES * STEPS
 EPSILON = 1e-3  # As in both papers.
 DIRECTIONS = 5  # Of a round of DeComFL, which takes forward differences.
-LORA = {"r": 8, "lora_alpha": 16, "target_modules": ["dense"]}  # MeZO's rank and scale.
+LORA: Record = {"r": 8, "lora_alpha": 16, "target_modules": ["dense"]}  # MeZO's rank and scale.
 TUNING_SEED = 11
 RATE_FACTOR = 3.0
 
@@ -121,7 +124,17 @@ def tune(method: str) -> dict[float, float]:
 def measure(seed: int) -> Record:
     """Return each method's accuracy. p2pnode also takes about 500 passes to calibrate."""
     own = {"p2pnode, 4 nodes": swarms.measure("four", seed, steps=STEPS)["agreed"]}
-    return own | {name: round(accuracy(name, rate, seed), 2) for name, (_, rate) in METHODS.items()}
+    labels = torch.arange(100) % 2  # Any labels show whether the way of splitting has changed.
+    shard = Shard(0, NODES, seed, ALPHA).split(labels.numpy()).tolist()
+    borrowed = [Path(reviews.__file__), Path(balanced.__file__), reviews.EXAMPLE, shard]
+    rivals = {
+        name: cached(partial(_tuned_accuracy, name, seed), depends_on=borrowed) for name in METHODS
+    }
+    return own | rivals
+
+
+def _tuned_accuracy(method: str, seed: int) -> float:
+    return round(accuracy(method, METHODS[method][1], seed), 2)
 
 
 MEASUREMENTS = [Measurement(name="scalars_rivals/all", run=measure, seeds=swarms.SEEDS, minutes=4)]

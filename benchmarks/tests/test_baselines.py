@@ -3,9 +3,11 @@
 import importlib
 import math
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -14,6 +16,7 @@ from torch.nn.functional import mse_loss
 from torch.optim import SGD
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from benchmarks import standard
 from benchmarks.workloads import baselines, cache, recipe
 from benchmarks.workloads.recipe import Recipe
 from benchmarks.workloads.sites import Sites
@@ -34,7 +37,7 @@ FULL_BATCHES = Recipe(
 )
 
 
-def count_steps(function: partial[object]) -> int:
+def count_steps(function: Callable[[], object]) -> int:
     steps = []
     with register_optimizer_step_post_hook(lambda *_: steps.append(1)):
         function()
@@ -80,7 +83,7 @@ def test_baselines_keep_their_best_epoch_only_with_validation_data() -> None:
         {"sites": replace(SITES, test=(PARTS[0][0], -PARTS[0][1]))},
     ],
 )
-def test_baselines_are_trained_again_only_if_an_input_changes(change: dict[str, object]) -> None:
+def test_baselines_are_trained_again_only_if_an_input_changes(change: dict[str, Any]) -> None:
     measure = partial(baselines.measure, recipe=FULL_BATCHES, sites=SITES, seed=1)
     scores = measure()
     assert count_steps(measure) == 0
@@ -107,8 +110,29 @@ def test_cache_notices_a_changed_constant_beside_a_function(
     assert cache.cached(importlib.reload(module).score) == 22
 
 
+def test_cache_ignores_a_comment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "commented", raising=False)
+    monkeypatch.setattr(cache, "STARTED_AT", math.inf)
+    path = tmp_path / "commented.py"
+    path.write_text("import random\ndef score(): return random.random()\n")
+    module = importlib.import_module("commented")
+    first = cache.cached(module.score)
+    path.write_text(f"# A baseline.\n{path.read_text()}")
+    assert cache.cached(importlib.reload(module).score) == first
+
+
+@pytest.mark.long
+def test_a_simulated_baseline_runs_once_and_p2pnode_every_time() -> None:
+    measure = partial(standard.measure, "quickstart", {"nodes": 2, "hidden": [16], "lr": 0.1}, 1)
+    figures, entries = cache.with_entries(measure)
+    [(key, baseline)] = entries.items()
+    cache.restore({key: baseline | {"%": -1}})
+    assert measure() == figures | {"FedAvg, %": -1}
+
+
 def test_cache_tells_lambdas_and_closures_apart() -> None:
-    def returning(value: float) -> object:
+    def returning(value: float) -> Callable[[], float]:
         return lambda: value
 
     calls = [lambda: 1.0, lambda: 2.0, returning(3.0), returning(4.0)]

@@ -1,47 +1,67 @@
-"""Keeps a baseline's score on disk for as long as its code and its inputs stay the same.
+"""Keeps a baseline's figures on disk for as long as its code and its inputs stay the same.
 
-The key covers the contents of tensors, and the whole source file of each function and class.
-`joblib.Memory` would hash a function among the arguments only by its name.
+The key covers the contents of tensors, and the code of the whole file of each function and class.
+`joblib.Memory` would hash a function among the arguments only by its name. A published result
+contains the entries that it has used, so that no other checkout has to compute them again.
 """
 
 import hashlib
 import inspect
+import json
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import partial
 from pathlib import Path
 from types import FunctionType
 
 import psutil
-import torch
 from torch import Tensor
 
 from benchmarks import CACHE, ROOT
+from benchmarks.common.digests import code_of, numeric_libraries
+from benchmarks.common.records import Record
 
 DIRECTORY = CACHE / "baselines"
 STARTED_AT = psutil.Process().create_time()
-# They state the versions of the libraries that models use.
-PINS = (ROOT / "constraints.txt", ROOT / ".ci" / "requirements-frameworks.txt")
+FRAMEWORKS = ROOT / ".ci" / "requirements-frameworks.txt"  # Some models come from these.
+KEY_DIGITS = 16
+
+_used: Record = {}  # By key.
 
 
-def cached(call: Callable[[], float], *, depends_on: object = None) -> float:
-    """Return the result of a call, which must also be a pure function of `depends_on`.
+def cached[T](call: Callable[[], T], *, depends_on: object = None) -> T:
+    """Return the result of a call, which must be JSON, and a pure function also of `depends_on`.
 
     Raises:
         TypeError: An argument is of a type whose contents can't be compared.
     """
-    key = hashlib.sha256()
-    for part in _contents([call, depends_on, torch.__version__, PINS]):
-        key.update(hashlib.sha256(part).digest())
-    path = DIRECTORY / key.hexdigest()
-    with suppress(FileNotFoundError, ValueError):  # An interrupted write leaves an empty file.
-        return float(path.read_text("utf-8"))
-    result = call()
-    DIRECTORY.mkdir(parents=True, exist_ok=True)
-    path.write_text(repr(result), "utf-8")
+    hashed = hashlib.sha256()
+    for part in _contents([call, depends_on, numeric_libraries(), FRAMEWORKS]):
+        hashed.update(hashlib.sha256(part).digest())
+    key = hashed.hexdigest()[:KEY_DIGITS]
+    result: T
+    try:
+        result = json.loads((DIRECTORY / key).read_text("utf-8"))
+    except FileNotFoundError, ValueError:  # An interrupted write leaves an empty file.
+        result = call()
+        restore({key: result})
+    _used[key] = result
     return result
+
+
+def with_entries(call: Callable[[], Record]) -> tuple[Record, Record]:
+    """Return the result of a call, and the entries of the cache that it has read or written."""
+    _used.clear()
+    result = call()
+    return result, dict(_used)
+
+
+def restore(entries: Record) -> None:
+    """Put entries into the cache, such as those that `with_entries` has returned elsewhere."""
+    DIRECTORY.mkdir(parents=True, exist_ok=True)
+    for key, value in entries.items():
+        (DIRECTORY / key).write_text(json.dumps(value), "utf-8")
 
 
 def _contents(value: object) -> Iterator[bytes]:
@@ -49,7 +69,7 @@ def _contents(value: object) -> Iterator[bytes]:
         case None | int() | float() | str():
             yield repr(value).encode()
         case Path():
-            yield value.read_bytes()
+            yield code_of(value).encode()
             if value.stat().st_mtime > STARTED_AT:  # This program may have imported other code.
                 yield repr(STARTED_AT).encode()
         case Tensor():
@@ -66,7 +86,8 @@ def _contents(value: object) -> Iterator[bytes]:
         case FunctionType():
             captured = [cell.cell_contents for cell in value.__closure__ or ()]
             defaults = [value.__defaults__, value.__kwdefaults__]
-            place = list(value.__code__.co_positions())  # Lambdas have no names of their own.
+            is_lambda = value.__name__ == "<lambda>"
+            place = list(value.__code__.co_positions()) if is_lambda else value.__qualname__
             yield from _contents([Path(inspect.getfile(value)), place, captured, defaults])
         case type():
             yield from _contents([Path(sys.modules[value.__module__].__file__), value.__qualname__])
