@@ -11,7 +11,7 @@ import sys
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
@@ -20,8 +20,10 @@ import torch
 
 from benchmarks.common.processes import signal_tree
 from benchmarks.common.records import Record
+from p2pnode.cpus import usable_cpus
 
-WORKERS = 2
+WORKERS = usable_cpus()
+TIMING_CORES = 2  # On any machine, so that the method of a timing stays the same.
 # A job hangs if it takes this many times as long as expected, counting at least a minute.
 HANG_FACTOR = 20
 
@@ -67,11 +69,13 @@ class Finished:
 
 def expected_minutes(jobs: Iterable[Job], *, workers: int = WORKERS) -> float:
     """Return about how long `run_jobs` takes."""
-    measurements = (job.measurement for job in jobs)
-    return sum(each.minutes / (1 if each.is_timed else workers) for each in measurements)
+    measurements = [job.measurement for job in jobs]
+    timed = sum(each.minutes for each in measurements if each.is_timed)
+    parallel = [each.minutes for each in measurements if not each.is_timed]
+    return timed + max([sum(parallel) / workers, *parallel])
 
 
-def run_jobs(jobs: Sequence[Job], *, workers: int = WORKERS) -> Iterator[Finished]:
+def run_jobs(jobs: Sequence[Job], *, workers: int = WORKERS) -> Generator[Finished]:
     """Yield each job when it ends, and report the progress and all failures on stderr.
 
     Timings run last. Closing the iterator kills the jobs that still run.
@@ -105,8 +109,12 @@ def _cores(workers: int) -> set[int]:
 
     The threads of a virtual run take turns, which is about 30% faster on one core.
     """
-    cores = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set()
+    cores = _allowed_cores()
     return cores if len(cores) == workers else set()
+
+
+def _allowed_cores() -> set[int]:
+    return os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set()
 
 
 class _Worker:
@@ -148,6 +156,8 @@ class _Worker:
         signal.alarm(round(60 * HANG_FACTOR * max(1, self.job.measurement.minutes)))
         if self.core is not None:
             os.sched_setaffinity(0, {self.core})
+        elif self.job.measurement.is_timed and (cores := sorted(_allowed_cores())):
+            os.sched_setaffinity(0, cores[:TIMING_CORES])
         torch.set_num_threads(1)
         torch.set_flush_denormal(True)
         try:
