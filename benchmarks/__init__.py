@@ -5,6 +5,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
 RELEASE = RESULTS / "release.jsonl"
+CHECK = RESULTS / "traces.json"
 CACHE = ROOT / ".cache"
 
 

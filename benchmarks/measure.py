@@ -14,10 +14,11 @@ from contextlib import closing
 from dataclasses import replace
 from functools import partial
 
-from benchmarks import BenchmarkError, catalog
+from benchmarks import RELEASE, BenchmarkError, catalog
 from benchmarks.common.jobs import WORKERS, Job, Measurement, run_jobs
 from benchmarks.common.records import Record
-from benchmarks.workloads import launcher, lists
+from benchmarks.store import Store
+from benchmarks.workloads import cache, launcher, lists
 
 
 def with_real_processes(measurement: Measurement) -> Measurement:
@@ -39,6 +40,7 @@ def main() -> int:
     if options.verbose:
         launcher.log.addHandler(logging.StreamHandler())
         launcher.log.setLevel(logging.INFO)
+    cache.restore(Store(RELEASE).baselines())
     seeds = list(dict.fromkeys(options.seeds))
     jobs = [Job(each, seed) for each in selected for seed in seeds or each.seeds or [1]]
     runs: dict[str, list[Record]] = {each.name: [] for each in selected}

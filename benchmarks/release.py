@@ -1,69 +1,92 @@
-"""Measures the results in the benchmarks page, README.md and SECURITY.md, and writes them.
+"""Measures what is stale or missing on the benchmarks page, in README.md and in SECURITY.md.
 
-    python -m benchmarks release --restart    after the product has changed; up to eight hours
-    python -m benchmarks release              continues after an interruption
-    python -m benchmarks release --list       shows what is left to do
+    python -m benchmarks release            also continues after an interruption
+    python -m benchmarks release --check    only marks the stale rows, which takes a minute
+    python -m benchmarks release --list     shows what the latest check has left to do
 
 It needs committed code, and an idle machine for the timings, which run last. See
 benchmarks/README.md for the setup. The exit status is 1 if a run fails.
 """
 
 import argparse
-import shutil
 import sys
-import time
 from collections.abc import Sequence
 from contextlib import closing
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from filelock import FileLock, Timeout
 
 import p2pnode
-from benchmarks import CACHE, RELEASE, ROOT, BenchmarkError, catalog
+from benchmarks import CACHE, CHECK, RELEASE, ROOT, BenchmarkError, catalog
 from benchmarks.common.jobs import WORKERS, Job, Measurement, expected_minutes, run_jobs
+from benchmarks.common.records import Record
 from benchmarks.page import rendering
 from benchmarks.rivals import tuned
-from benchmarks.store import Code, Store
+from benchmarks.store import Result, Store, clean_commit
+from benchmarks.traces.state import Check, compute
+from benchmarks.workloads import cache
 
-TO_CONTINUE = "to measure what is missing, repeat the command without --restart or --again"
+TO_CONTINUE = "to measure what is left, repeat the command without --again"
 
 
 def plan(measurements: Sequence[Measurement], *, seeds_max: int | None = None) -> list[Job]:
-    """Return the jobs. All first seeds come first, so that every row is soon filled."""
+    """Return the jobs. First seeds come first to fill every row soon, and long jobs among them."""
     jobs = [Job(each, seed) for each in measurements for seed in each.seeds[:seeds_max]]
-    return sorted(jobs, key=lambda job: job.measurement.seeds.index(job.seed))
+    jobs.sort(key=lambda job: (job.measurement.seeds.index(job.seed), -job.measurement.minutes))
+    return jobs
 
 
-def missing(jobs: Sequence[Job], store: Store) -> list[Job]:
-    """Return the jobs without a stored result."""
-    return [job for job in jobs if job.seed not in store.runs(job.measurement.name)]
+def outstanding(jobs: Sequence[Job], store: Store, check: Check) -> list[Job]:
+    """Return the jobs whose result is missing or stale."""
+    return [job for job in jobs if _reasons(job, store, check)]
 
 
 def measure(
-    jobs: Sequence[Job], store: Store, *, checkout: Path = ROOT, workers: int = WORKERS
+    jobs: Sequence[Job], store: Store, check: Check, *, workers: int = WORKERS
 ) -> list[Job]:
     """Store each result as soon as its job ends, and return the jobs that have failed.
 
-    Raises:
-        BenchmarkError: The code is not committed, or is not that of the stored results.
+    `check` must be that of the code as it is.
     """
-    code = Code.read(checkout)
-    store.check(code)
+    cache.restore(store.baselines())
+    recording = [
+        Job(replace(job.measurement, run=partial(_run, job.measurement)), job.seed) for job in jobs
+    ]
     failed = []
-    with closing(run_jobs(jobs, workers=workers)) as results:
-        for result in results:
-            job = result.job
-            if Code.read(checkout, instruments=()).product != code.product:
-                raise BenchmarkError(
-                    f"the product has changed while {job} ran",
-                    f"return to {code.commit}, and run this command again",
-                )
-            if result.figures is None:
-                failed.append(job)
+    with closing(run_jobs(recording, workers=workers)) as results:
+        for finished in results:
+            if finished.figures is None:
+                failed.append(finished.job)
                 continue
-            name = job.measurement.name
-            store.add(name, job.seed, result.figures, code=code, seconds=result.seconds)
+            name = finished.job.measurement.name
+            result = Result(
+                name=name,
+                seed=finished.job.seed,
+                commit=check.commit,
+                seconds=round(finished.seconds),
+                figures=finished.figures["figures"],
+                traces=check.traces_of(name),
+                baselines=finished.figures["baselines"],
+            )
+            store.add(result)
     return failed
+
+
+def _run(measurement: Measurement, seed: int) -> Record:
+    figures, baselines = cache.with_entries(partial(measurement.run, seed))
+    return {"figures": figures, "baselines": baselines}
+
+
+def _reasons(job: Job, store: Store, check: Check) -> list[str]:
+    """Return why a job has to run."""
+    result = store.get(job.measurement.name, job.seed)
+    if result is None:
+        return ["missing"]
+    if not result.traces:
+        return ["stale: it has no traces"]
+    return [f"{name} changed" for name in check.changes_since(result)]
 
 
 def main() -> None:
@@ -72,39 +95,41 @@ def main() -> None:
     selected = catalog.select(options.patterns)
     jobs = plan(selected, seeds_max=options.max_seeds)
     if options.list:
-        _print_list(selected, jobs, Store(RELEASE))
+        _print_list(selected, jobs, workers=options.workers)
         return
+    if not jobs:
+        raise BenchmarkError("the selection is not published", "give its rows `seeds`, and commit")
     CACHE.mkdir(exist_ok=True)
     try:
         with FileLock(CACHE / "release.lock", blocking=False):
             _release(jobs, options)
     except Timeout:
         raise BenchmarkError("`release` already runs here", "wait for it, or stop it") from None
+    if options.check:
+        _print_list(selected, jobs, workers=options.workers)
 
 
 def _release(jobs: Sequence[Job], options: argparse.Namespace) -> None:
     if not Path(p2pnode.__file__).resolve().is_relative_to(ROOT / "p2pnode"):
         raise BenchmarkError(f"p2pnode comes from {p2pnode.__file__}", f"run this in {ROOT}")
-    code = Code.read(ROOT)
-    if not jobs:
-        raise BenchmarkError("the selection is not published", "give its rows `seeds`, and commit")
-    if options.restart:
-        _back_up()
-        RELEASE.unlink(missing_ok=True)
+    workers = options.workers
     store = Store(RELEASE)
-    store.check(code)
-    if options.again:
-        _back_up()
-        store.discard({job.measurement.name for job in jobs})
-    jobs = missing(jobs, store)
+    commit = clean_commit(ROOT)
+    check = Check.read(CHECK).renewed(commit, compute(workers=workers), workers=workers)
+    check.write(CHECK)
+    if options.check:
+        rendering.write(store, check)
+        return
+    if not options.again:
+        jobs = outstanding(jobs, store, check)
     if any(job.measurement in tuned.MEASUREMENTS for job in jobs):
         tuned.prepare()  # The race runs last, and must not fail for its setup after hours.
     try:
-        failed = measure(jobs, store, workers=options.workers)
+        failed = measure(jobs, store, check, workers=workers)
     except KeyboardInterrupt:
-        print(f"\nruns stored: {len(store.results)}\n  hint: {TO_CONTINUE}", file=sys.stderr)
+        print(f"\nthe finished runs are stored\n  hint: {TO_CONTINUE}", file=sys.stderr)
         raise
-    rendering.write(store)
+    rendering.write(store, check)
     if failed:
         raise BenchmarkError(
             f"these runs have failed: {'; '.join(map(str, failed))}",
@@ -113,23 +138,18 @@ def _release(jobs: Sequence[Job], options: argparse.Namespace) -> None:
         )
 
 
-def _back_up() -> None:
-    if RELEASE.exists():
-        copy = shutil.copy(RELEASE, CACHE / time.strftime("release-%Y%m%d-%H%M%S.jsonl"))
-        print(f"discarding stored results; {copy} keeps a copy", file=sys.stderr)
-
-
-def _print_list(selected: Sequence[Measurement], jobs: Sequence[Job], store: Store) -> None:
+def _print_list(selected: Sequence[Measurement], jobs: Sequence[Job], *, workers: int) -> None:
+    store = Store(RELEASE)
+    check = Check.read(CHECK)
     for each in selected:
-        stored = len(store.runs(each.name).keys() & each.seeds)
-        state = f"{stored} of {len(each.seeds)} seeds stored" if each.seeds else "not published"
-        print(f"{each.name:<40} {each.minutes:>5.1f} min per seed   {state}")
-    left = expected_minutes(missing(jobs, store))
-    print(f"about {expected_minutes(jobs):.0f} min on {WORKERS} cores; {left:.0f} min are left")
-    try:
-        store.check(Code.read(ROOT, instruments=()))
-    except BenchmarkError as error:
-        print(f"note: {error}")
+        reasons = {reason for job in plan([each]) for reason in _reasons(job, store, check)}
+        state = ", ".join(sorted(reasons)) or ("current" if each.seeds else "not published")
+        print(f"{each.name:<44} {len(each.seeds)} × {each.minutes:>4.1f} min   {state}")
+    total = expected_minutes(jobs, workers=workers)
+    left = expected_minutes(outstanding(jobs, store, check), workers=workers)
+    print(f"about {total:.0f} min with {workers} workers; {left:.0f} min are left")
+    if check.commit:
+        print(f"the latest check was at commit {check.commit}")
 
 
 def _parse() -> argparse.Namespace:
@@ -143,8 +163,8 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("--workers", type=int, default=WORKERS, help="runs at the same time")
     action = parser.add_mutually_exclusive_group()
     action.add_argument("--list", action="store_true", help="list the rows, and measure nothing")
-    action.add_argument("--restart", action="store_true", help="first discard ALL stored results")
-    action.add_argument("--again", action="store_true", help="replace the selection's results")
+    action.add_argument("--check", action="store_true", help="mark stale rows, and measure nothing")
+    action.add_argument("--again", action="store_true", help="measure current rows too")
     options = parser.parse_args()
     if options.workers < 1 or (options.max_seeds is not None and options.max_seeds < 1):
         parser.error("--workers and --max-seeds must be at least 1")

@@ -2,10 +2,11 @@
 
 import argparse
 
-from benchmarks import RELEASE
+from benchmarks import CHECK, RELEASE
 from benchmarks.page import rendering
 from benchmarks.store import Store
+from benchmarks.traces.state import Check
 
 if __name__ == "__main__":
     argparse.ArgumentParser(prog="python -m benchmarks page", description=__doc__).parse_args()
-    rendering.write(Store(RELEASE))
+    rendering.write(Store(RELEASE), Check.read(CHECK))

@@ -1,6 +1,6 @@
 """Fills the templates in this directory. They state no measured number themselves."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -10,7 +10,8 @@ from benchmarks import RESULTS, ROOT, BenchmarkError, catalog, claims, methods
 from benchmarks.common.records import Runs, cell
 from benchmarks.grid.report import is_behind
 from benchmarks.rivals import report as rivals
-from benchmarks.store import Store
+from benchmarks.store import Result, Store
+from benchmarks.traces.state import Check
 
 PAGE = ROOT / "docs" / "benchmarks.md"
 README = ROOT / "README.md"
@@ -20,16 +21,23 @@ PARTS = {"modes.jinja": README, "results.jinja": README, "attacks.jinja": SECURI
 END = "<!-- End of the generated part. -->\n"
 
 
-def render(store: Store) -> dict[Path, str]:
+def render(store: Store, check: Check) -> dict[Path, str]:
     """Return the text of each file. Raises `BenchmarkError` if one lacks its markers."""
-    runs = _published_runs(store)
+    results = _published(store)
+    runs = _figures(results)
+    stale = [name for name in results if any(map(check.changes_since, results[name]))]
+    origin = partial(_origin, results, stale)
     grid = catalog.rows_of("grid", runs)
     variables = {
-        "latest": store.results[-1] if store.results else None,
+        "check": check,
+        "rows": len(results),
+        "stale_rows": len(stale),
+        "machines": sorted({each.machine for row in results.values() for each in row}),
+        "origin": origin,
         "measured_runs": sum(map(len, runs.values())),
         "planned_runs": sum(len(each.seeds) for each in catalog.MEASUREMENTS),
         "images": _images(runs),
-        "table": partial(_table, runs),
+        "table": partial(_table, runs, origin),
         "cell": lambda name, *figure: cell(runs[name], *figure),
         "mean": lambda name, *figure: cell(runs[name], *figure).partition(" ")[0],
         "grid_runs": len(grid),
@@ -52,39 +60,58 @@ def render(store: Store) -> dict[Path, str]:
     return {PAGE: f"{fill('page.jinja')}\n", **texts}
 
 
-def write(store: Store) -> None:
+def write(store: Store, check: Check) -> None:
     """Write the files, and replace all their images."""
-    for path, text in render(store).items():
+    for path, text in render(store, check).items():
         path.write_text(text, "utf-8")
         print(f"wrote {path.relative_to(ROOT)}")
     for path in RESULTS.glob("*.png"):
         path.unlink()
-    for name, draw in _images(_published_runs(store)).items():
+    for name, draw in _images(_figures(_published(store))).items():
         draw(RESULTS / f"{name}.png")
 
 
-def _published_runs(store: Store) -> dict[str, Runs]:
-    runs = {}
-    for each in catalog.MEASUREMENTS:
-        stored = store.runs(each.name)
-        if each.seeds:
-            runs[each.name] = [stored[seed] for seed in each.seeds if seed in stored]
-    return runs
+def _published(store: Store) -> dict[str, list[Result]]:
+    """Return the stored results of each published row."""
+    return {
+        each.name: [result for seed in each.seeds if (result := store.get(each.name, seed))]
+        for each in catalog.MEASUREMENTS
+        if each.seeds
+    }
 
 
-def _table(runs: dict[str, Runs], table: str) -> str:
+def _figures(results: Mapping[str, Sequence[Result]]) -> dict[str, Runs]:
+    return {name: [each.figures for each in row] for name, row in results.items()}
+
+
+def _origin(results: Mapping[str, Sequence[Result]], stale: Sequence[str], *patterns: str) -> str:
+    """Return the commits of some rows or tables, and which of these rows are stale."""
+    names = [each.name for each in catalog.select(patterns) if results.get(each.name)]
+    if not names:
+        return ""
+    commits = sorted({each.commit for name in names for each in results[name]})
+    measured = f"Measured at {', '.join(commits)}."
+    marked = [f"`{name}`" for name in names if name in stale]
+    if len(marked) == len(names):
+        return f"{measured} **Stale.**"
+    return f"{measured} **Stale:** {', '.join(marked)}." if marked else measured
+
+
+def _table(runs: dict[str, Runs], origin: Callable[[str], str], table: str) -> str:
     parts = []
     if rows := catalog.rows_of(table, runs):
-        parts.append(catalog.TABLES[table](rows))
+        parts += [catalog.TABLES[table](rows), origin(table)]
     if absent := [f"`{name}`" for name in runs if name.startswith(f"{table}/") and not runs[name]]:
-        parts.append(f"*Not yet measured at this commit:* {', '.join(absent)}.")
+        parts.append(f"*Not yet measured:* {', '.join(absent)}.")
     return "\n\n".join(parts)
 
 
 def _images(runs: dict[str, Runs]) -> dict[str, Callable[[Path], None]]:
     """Return what draws each image that has results."""
     papers = catalog.rows_of("claims", runs)
-    images = {paper: partial(claims.draw, paper, papers[paper]) for paper in papers}
+    images: dict[str, Callable[[Path], None]] = {
+        paper: partial(claims.draw, paper, papers[paper]) for paper in papers
+    }
     for table, draw in (("methods", methods.draw), ("rivals", rivals.draw)):
         if rows := catalog.rows_of(table, runs):
             images[table] = partial(draw, rows)

@@ -26,7 +26,7 @@ def measure(names: Sequence[str]) -> dict[str, Record]:
         figures = {result.job.measurement.name: result.figures for result in results}
     if failed := [name for name in names if figures[name] is None]:
         raise BenchmarkError(f"these runs have failed: {', '.join(failed)}", "see the errors above")
-    return {name: figures[name] for name in names}
+    return {name: _without_trace(figures[name] or {}) for name in names}
 
 
 def main() -> None:
@@ -56,6 +56,11 @@ def main() -> None:
         )
     else:
         print("passed: all figures are within the margins of benchmarks/scores/references.py")
+
+
+def _without_trace(figures: Record) -> Record:
+    """Unlike a score, a trace has no margin for another CPU."""
+    return {name: value for name, value in figures.items() if name != "trace"}
 
 
 def _parse() -> argparse.Namespace:

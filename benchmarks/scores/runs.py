@@ -7,12 +7,14 @@ have no refit. Its random split also moves the loss by a tenth on a CPU that rou
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import torch
 from torch.nn.functional import mse_loss
 from torch.optim import SGD, Adam, AdamW
 
 from benchmarks.common.data import small_digits
+from benchmarks.common.digests import digest
 from benchmarks.common.records import Record
 from benchmarks.common.simulation import simulate
 from benchmarks.workloads import models, recipe, sites
@@ -67,52 +69,57 @@ def _autoencoder(shard: Shard) -> Task:
     )
 
 
-def _scripts(seed: int, **workload: object) -> Record:
-    figures = Launch(Workload(title="", config={"refit": False}, **workload), seed).run()
+def scripts(seed: int, **workload: Any) -> Record:
+    """Return the figures and the trace of a `Workload`, which by default has no refit."""
+    figures = Launch(Workload(title="", **{"config": {"refit": False}, **workload}), seed).run()
     kept = ("loss", "sent_mb", "seconds", "files", "models")
-    return {
+    score = {
         "accuracy": figures["worst_file"],
         **{name: figures[name] for name in kept},
         "warnings": len(figures["warnings"]),
     }
+    return score | {"trace": digest(score, figures["weights"], figures["dropped_rounds"])}
 
 
-def _daemons(seed: int, task: object = "digits", *, alpha: float = 0.5, **keys: object) -> Record:
-    nodes = 4
-    runs = simulate(task, nodes=nodes, alpha=alpha, seed=seed, **keys)
-    end = runs["swarm"].series[-1]
+def daemons(
+    seed: int, task: object = "digits", *, nodes: int = 4, alpha: float = 0.5, **keys: object
+) -> Record:
+    """Return the figures and the trace of a simulation."""
+    run = simulate(task, nodes=nodes, alpha=alpha, seed=seed, **keys)["swarm"]
+    end = run.series[-1]
     return {
         "accuracy": round(100 * end.accuracy_min, 4),
         "loss": round(max(node.score.loss for node in end.nodes), 4),
         "sent_mb": round(end.bytes / nodes / 1e6, 4),
         "seconds": round(end.t, 4),
         "steps": end.steps,  # `scalars` has no plans, so waiting costs it steps instead of time.
+        "trace": digest(run.trace_hash, run.weights),
     }
 
 
 RUNS: dict[str, Callable[[int], Record]] = {
-    "iid-adam": partial(_scripts, recipe=WITH_ADAM, sites=IID),
+    "iid-adam": partial(scripts, recipe=WITH_ADAM, sites=IID),
     "skewed-adam": partial(
-        _scripts,
+        scripts,
         script="best_epoch",
         recipe=replace(WITH_ADAM, clip_norm=1.0, monitors_loss=True),
         sites=partial(sites.with_validation, source=SKEWED),
     ),
-    "disjoint-sgd": partial(_scripts, recipe=WITH_SGD, sites=DISJOINT),
+    "disjoint-sgd": partial(scripts, recipe=WITH_SGD, sites=DISJOINT),
     "batchnorm": partial(
-        _scripts,
+        scripts,
         recipe=replace(WITH_SGD, model=partial(models.mlp, side=8, has_norm=True)),
         sites=SKEWED,
     ),
     "slow-link": partial(
-        _scripts,
+        scripts,
         recipe=WITH_SGD,
         sites=SKEWED,
         links=Links(mbit=(50, 50, 5), parameters=RESNET18_PARAMETERS),
     ),
-    "restart": partial(_scripts, recipe=WITH_ADAM, sites=SKEWED, story=restart(at=0.5, down_s=5)),
+    "restart": partial(scripts, recipe=WITH_ADAM, sites=SKEWED, story=restart(at=0.5, down_s=5)),
     "open-ended": partial(
-        _scripts,
+        scripts,
         script="open_ended",
         recipe=replace(WITH_SGD, schedule=recipe.constant),
         sites=partial(SKEWED, sizes=[960] * 3),
@@ -120,13 +127,13 @@ RUNS: dict[str, Callable[[int], Record]] = {
     ),
     # The next three have IID data, and once lost to plain averaging or to training alone.
     "high-rate": partial(
-        _scripts,
+        scripts,
         recipe=replace(SHORT, optimizer=partial(SGD, lr=0.1, momentum=0.9)),
         sites=partial(IID, sizes=[1000] * 4),
     ),
-    "autoencoder": partial(_daemons, task=_autoencoder, alpha=0.0, steps=SHORT_PLAN, refit=False),
+    "autoencoder": partial(daemons, task=_autoencoder, alpha=0.0, steps=SHORT_PLAN, refit=False),
     "transformer": partial(
-        _scripts,
+        scripts,
         recipe=replace(
             SHORT,
             model=partial(models.Transformer, width=32, context=2 * ROW_PIXELS, characters=SHADES),
@@ -139,7 +146,7 @@ RUNS: dict[str, Callable[[int], Record]] = {
     ),
     # Independent initial weights need the variance correction.
     "models": partial(
-        _daemons, mode="models", same_init=False, steps=100, lr=0.02, local_steps=5, step_s=0.1
+        daemons, mode="models", same_init=False, steps=100, lr=0.02, local_steps=5, step_s=0.1
     ),
-    "scalars": partial(_daemons, mode="scalars", seconds=24.0, quiet_s=3.0, step_s=0.05),
+    "scalars": partial(daemons, mode="scalars", seconds=24.0, quiet_s=3.0, step_s=0.05),
 }

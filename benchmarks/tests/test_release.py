@@ -1,9 +1,11 @@
-"""A release resumes, keeps timings apart, and has the results of only one product."""
+"""A release measures only what is stale or missing, and keeps timings apart."""
 
 import os
+import shutil
 import signal
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,88 +13,121 @@ import pytest
 pytest.importorskip("pandas")  # The benchmarks of `train` import it.
 
 from benchmarks import BenchmarkError, catalog, release
+from benchmarks.common import jobs
 from benchmarks.common.jobs import Job, Measurement, expected_minutes, run_jobs
 from benchmarks.common.records import Record
-from benchmarks.store import Store, git
+from benchmarks.store import Result, Store, clean_commit, git
+from benchmarks.traces.state import TRACES, Check
+from benchmarks.workloads import cache
 
-pytestmark = pytest.mark.realtime
+pytestmark = [pytest.mark.realtime, pytest.mark.usefixtures("empty_cache")]
+
+SPARSE = "scale/32"
+MODELS = "attacks/models"
+FIRST = Check(commit="first", traces=dict.fromkeys(TRACES, "old"))
 
 
-def commit(checkout: Path, name: str, text: str) -> None:
-    (checkout / name).parent.mkdir(exist_ok=True)
-    (checkout / name).write_text(text)
-    git(checkout, "add", name)
-    settings = ("user.name=a", "user.email=a@example.org", "commit.gpgsign=false")
-    git(checkout, *(part for each in settings for part in ("-c", each)), "commit", "-m", name)
+def after_change_of(trace: str) -> Check:
+    return Check(commit="second", traces={**FIRST.traces, trace: "new"})
 
 
 @pytest.fixture
-def checkout(tmp_path: Path) -> Path:
-    git(tmp_path, "init", "--quiet")
-    commit(tmp_path, "protocols/rule.py", "GAIN = 1")
-    return tmp_path
+def file(tmp_path: Path) -> Path:
+    return tmp_path / "release.jsonl"
 
 
-def stored(checkout: Path) -> Store:
-    return Store(checkout / "release.jsonl")
+def stored(file: Path, name: str = SPARSE) -> list[Result]:
+    return [result for seed in (1, 2, 3) if (result := Store(file).get(name, seed))]
 
 
-def measure(checkout: Path, run: Callable[[int], Record], name: str = "row") -> list[Job]:
-    store = stored(checkout)
-    jobs = release.missing(release.plan([Measurement(name=name, run=run, minutes=1)]), store)
-    return release.measure(jobs, store, checkout=checkout, workers=1)
+def measure(
+    file: Path, run: Callable[[int], Record], name: str = SPARSE, check: Check = FIRST
+) -> list[Job]:
+    store = Store(file)
+    planned = release.plan([Measurement(name=name, run=run, minutes=1)])
+    return release.measure(release.outstanding(planned, store, check), store, check, workers=1)
 
 
 @pytest.mark.parametrize("fail", [lambda: 1 / 0, lambda: os.kill(os.getpid(), signal.SIGKILL)])
-def test_repeats_only_the_run_that_has_failed(checkout: Path, fail: Callable[[], Record]) -> None:
-    [failed] = measure(checkout, lambda seed: fail() if seed == 2 else {"try": 1})
+def test_repeats_only_the_run_that_has_failed(file: Path, fail: Callable[[], Record]) -> None:
+    [failed] = measure(file, lambda seed: fail() if seed == 2 else {"try": 1})
     assert failed.seed == 2
-    assert measure(checkout, lambda seed: {"try": 2}) == []
-    assert stored(checkout).runs("row") == {1: {"try": 1}, 2: {"try": 2}, 3: {"try": 1}}
+    assert measure(file, lambda seed: {"try": 2}) == []
+    assert [each.figures["try"] for each in stored(file)] == [1, 2, 1]
 
 
-def test_stores_each_run_before_the_next_begins(checkout: Path) -> None:
-    measure(checkout, lambda seed: {"earlier": len(stored(checkout).results)})
-    assert [run["earlier"] for run in stored(checkout).runs("row").values()] == [0, 1, 2]
+def test_stores_each_run_before_the_next_begins(file: Path) -> None:
+    measure(file, lambda seed: {"earlier": len(stored(file))})
+    assert [each.figures["earlier"] for each in stored(file)] == [0, 1, 2]
 
 
-def test_continues_after_a_change_of_documents_but_not_of_the_product(checkout: Path) -> None:
-    measure(checkout, lambda seed: {}, "first")
-    commit(checkout, "README.md", "new")
-    measure(checkout, lambda seed: {}, "second")
-    commit(checkout, "protocols/rule.py", "GAIN = 2")
-    with pytest.raises(BenchmarkError, match="product differs"):
-        measure(checkout, lambda seed: {}, "third")
-    assert {result.name for result in stored(checkout).results} == {"first", "second"}
+def test_repeats_only_the_rows_that_depend_on_a_changed_trace(file: Path) -> None:
+    for check in (FIRST, after_change_of("aggregation")):
+        for name in (SPARSE, MODELS):
+            measure(file, lambda seed: {}, name, check)
+    assert [each.commit for each in stored(file, SPARSE)] == ["second"] * 3
+    assert [each.commit for each in stored(file, MODELS)] == ["first"] * 3
+    assert len(file.read_text().splitlines()) == 6
 
 
-@pytest.mark.parametrize("name", ["protocols/rule.py", "protocols/new.py", "benchmarks/a/b.py"])
-def test_refuses_uncommitted_code(checkout: Path, name: str) -> None:
-    (checkout / name).parent.mkdir(parents=True, exist_ok=True)
-    (checkout / name).write_text("GAIN = 2")
+def test_a_result_without_traces_is_stale_and_stays_until_it_is_replaced(file: Path) -> None:
+    Store(file).add(Result(name=SPARSE, seed=1, commit="untraced", seconds=1, figures={}))
+    assert len(measure(file, lambda seed: {"loss": 1 / 0})) == 3
+    assert [each.commit for each in stored(file)] == ["untraced"]
+    measure(file, lambda seed: {})
+    assert [each.commit for each in stored(file)] == ["first"] * 3
+
+
+def test_another_checkout_takes_the_baselines_from_a_stale_result(
+    file: Path, empty_cache: Path
+) -> None:
+    def run(seed: int) -> Record:
+        return {"baseline": cache.cached(lambda: os.getpid(), depends_on=seed)}
+
+    measure(file, run)
+    before = [each.figures for each in stored(file)]
+    shutil.rmtree(empty_cache)
+    measure(file, run, check=after_change_of("aggregation"))
+    assert [each.commit for each in stored(file)] == ["second"] * 3
+    assert [each.figures for each in stored(file)] == before
+
+
+@pytest.mark.parametrize("name", ["protocols/rule.py", "benchmarks/a/b.py"])
+def test_refuses_uncommitted_code_but_not_documents(tmp_path: Path, name: str) -> None:
+    git(tmp_path, "init", "--quiet")
+    settings = ("-c", "user.name=a", "-c", "user.email=a@example.org", "-c", "commit.gpgsign=false")
+    git(tmp_path, *settings, "commit", "--allow-empty", "-m", "first")
+    (tmp_path / "README.md").write_text("new")
+    assert git(tmp_path, "rev-parse", "HEAD").startswith(clean_commit(tmp_path))
+    (tmp_path / name).parent.mkdir(parents=True)
+    (tmp_path / name).write_text("GAIN = 2")
     with pytest.raises(BenchmarkError, match="committed"):
-        measure(checkout, lambda seed: {})
+        clean_commit(tmp_path)
 
 
-def test_drops_a_run_during_which_the_product_has_changed(checkout: Path) -> None:
-    with pytest.raises(BenchmarkError, match="has changed"):
-        measure(checkout, lambda seed: commit(checkout, "protocols/rule.py", "GAIN = 2") or {})
-    assert stored(checkout).results == []
+@pytest.mark.skipif(not hasattr(os, "sched_getaffinity"), reason="only Linux pins processes")
+def test_a_timing_gets_a_fixed_number_of_cores(monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(seed: int) -> Record:
+        return {"cores": os.process_cpu_count()}
+
+    monkeypatch.setattr(jobs, "TIMING_CORES", 1)
+    [finished] = run_jobs([Job(Measurement(name="row", run=run, minutes=1, is_timed=True), seed=1)])
+    assert finished.figures == {"cores": 1}
 
 
-def test_refuses_a_file_that_mixes_products(checkout: Path) -> None:
-    measure(checkout, lambda seed: {})
-    path = checkout / "release.jsonl"
-    path.write_text(path.read_text().replace(stored(checkout).results[0].product, "other", 1))
-    with pytest.raises(BenchmarkError, match="product differs"):
-        stored(checkout)
+def test_many_cores_shorten_neither_the_longest_job_nor_the_timings() -> None:
+    accuracy = Measurement(name="row", run=lambda seed: {}, minutes=10)
+    planned = release.plan([accuracy, replace(accuracy, minutes=1, is_timed=True)])
+    assert expected_minutes(planned, workers=2) == 15 + 3
+    assert expected_minutes(planned, workers=16) == 10 + 3
 
 
 def test_a_dead_job_is_noticed_and_leaves_no_process() -> None:
-    def run(seed: int) -> None:
+    def run(seed: int) -> Record:
         if os.fork() == 0:
             signal.pause()
         os.kill(os.getpid(), signal.SIGKILL)
+        return {}
 
     reader, writer = os.pipe()
     [finished] = run_jobs([Job(Measurement(name="row", run=run, minutes=1), seed=1)])
@@ -109,12 +144,15 @@ def test_a_timing_overlaps_no_other_run() -> None:
         return {"began": began, "ended": time.clock_gettime(time.CLOCK_MONOTONIC)}
 
     both = [Measurement(name="row", run=run, minutes=1, is_timed=each) for each in (True, False)]
-    results = sorted(run_jobs(release.plan(both)), key=lambda each: each.figures["began"])
-    assert [each.job.measurement.is_timed for each in results] == [False] * 3 + [True] * 3
+    finished = run_jobs(release.plan(both), workers=2)
+    runs = [(each.figures, each.job.measurement.is_timed) for each in finished if each.figures]
+    runs.sort(key=lambda run: run[0]["began"])
+    assert [is_timed for _, is_timed in runs] == [False] * 3 + [True] * 3
     for index in range(3, 6):
-        began = results[index].figures["began"]
-        assert all(earlier.figures["ended"] <= began for earlier in results[:index])
+        began = runs[index][0]["began"]
+        assert all(earlier["ended"] <= began for earlier, _ in runs[:index])
 
 
-def test_a_release_is_planned_to_fit_in_five_hours() -> None:
-    assert expected_minutes(release.plan(catalog.MEASUREMENTS)) <= catalog.RELEASE_MINUTES_MAX
+def test_a_release_is_planned_to_fit_in_eight_hours_on_two_cores() -> None:
+    planned = release.plan(catalog.MEASUREMENTS)
+    assert expected_minutes(planned, workers=2) <= catalog.RELEASE_MINUTES_MAX

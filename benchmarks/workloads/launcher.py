@@ -28,6 +28,7 @@ from torch import nn
 
 from benchmarks import BenchmarkError
 from benchmarks.common.data import Pairs
+from benchmarks.common.digests import digest
 from benchmarks.common.network import BYTES_PER_MBIT
 from benchmarks.common.records import Record
 from benchmarks.workloads import baselines
@@ -246,7 +247,8 @@ class Launch:
             elif machine.result:
                 raise ScriptFailed(f"{machine.name} has ended without saving {path.name}")
         distinct = list({_contents(model): model for model in models}.values())
-        figures = {"files": len(models), "models": len(distinct)}
+        weights = digest(*map(_contents, distinct))
+        figures: Record = {"files": len(models), "models": len(distinct), "weights": weights}
         if change := self._workload.change:
             figures["new_data"] = self._worst(distinct, change(self.sites.test))
         return self._worst(distinct, self.sites.test) | figures
