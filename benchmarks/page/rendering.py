@@ -1,5 +1,6 @@
 """Fills the templates in this directory. They state no measured number themselves."""
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -19,6 +20,8 @@ SECURITY = ROOT / "SECURITY.md"
 # The templates that fill a marked part of a file that is otherwise written by hand.
 PARTS = {"modes.jinja": README, "results.jinja": README, "attacks.jinja": SECURITY}
 END = "<!-- End of the generated part. -->\n"
+# The page states once that a mean with an error has three seeds, and a plain figure has one.
+USUAL_SEEDS = re.compile(r"(?<=\d) \([13]\)")
 
 
 def render(store: Store, check: Check) -> dict[Path, str]:
@@ -57,7 +60,8 @@ def render(store: Store, check: Check) -> dict[Path, str]:
         if not end:
             raise BenchmarkError(f"{path.name} has no place for {name}", f"restore {begin + END!r}")
         texts[path] = f"{before}{begin}\n{fill(name).strip()}\n\n{END}{after}"
-    return {PAGE: f"{fill('page.jinja')}\n", **texts}
+    page = USUAL_SEEDS.sub("", fill("page.jinja"))
+    return {PAGE: f"{page}\n", **texts}
 
 
 def write(store: Store, check: Check) -> None:

@@ -59,6 +59,12 @@ def test_a_table_names_its_commit_and_its_stale_rows(
     assert ("rows are stale" in pages[rendering.PAGE]) == bool(mark)
 
 
+def test_the_page_states_only_unusual_numbers_of_seeds() -> None:
+    cells = [format_mean([1.0, 3.0, 2.0][:count]) for count in (1, 2, 3)]
+    shown = [rendering.USUAL_SEEDS.sub("", cell) for cell in cells]
+    assert shown == ["1.0", "2.0 ± 1.0 (2)", "2.0 ± 0.6"]
+
+
 def test_a_cell_states_its_number_of_seeds() -> None:
     assert format_mean([1.0, 3.0]) == "2.0 ± 1.0 (2)"
     assert format_mean([1.0]) == "1.0 (1)"
