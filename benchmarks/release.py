@@ -1,7 +1,7 @@
 """Measures what is stale or missing on the benchmarks page, in README.md and in SECURITY.md.
 
     python -m benchmarks release            also continues after an interruption
-    python -m benchmarks release --check    only marks the stale rows, which takes a minute
+    python -m benchmarks release --check    only marks the stale rows, which takes minutes
     python -m benchmarks release --list     shows what the latest check has left to do
 
 It needs committed code, and an idle machine for the timings, which run last. See

@@ -35,6 +35,7 @@ def render(store: Store, check: Check) -> dict[Path, str]:
         "check": check,
         "rows": len(results),
         "stale_rows": len(stale),
+        "untraced": [name for name, row in results.items() if not all(each.traces for each in row)],
         "machines": sorted({each.machine for row in results.values() for each in row}),
         "origin": origin,
         "measured_runs": sum(map(len, runs.values())),

@@ -59,6 +59,17 @@ def test_a_table_names_its_commit_and_its_stale_rows(
     assert ("rows are stale" in pages[rendering.PAGE]) == bool(mark)
 
 
+def test_a_check_leaves_a_result_without_traces_stale(tmp_path: Path) -> None:
+    result = Store(RELEASE).get("epochs/cnn", seed=1)
+    assert result is not None
+    store = Store(tmp_path / "release.jsonl")
+    store.add(replace(result, traces={}))
+    pages = rendering.render(store, Check(commit="first", traces=dict.fromkeys(TRACES, "old")))
+    for path in (rendering.PAGE, rendering.README):
+        assert "**Stale.**" in pages[path]
+        assert "[refit of the last layer]" in pages[path]
+
+
 def test_the_page_states_only_unusual_numbers_of_seeds() -> None:
     cells = [format_mean([1.0, 3.0, 2.0][:count]) for count in (1, 2, 3)]
     shown = [rendering.USUAL_SEEDS.sub("", cell) for cell in cells]
