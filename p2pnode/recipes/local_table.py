@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pnode.errors import ConfigError, ErrorCode, did_you_mean, with_hints
+from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
 from p2pnode.ipc.statistics import COUNT_MIN
 from p2pnode.recipes.columns import (
     CATEGORIES_MAX,
@@ -36,7 +36,7 @@ from p2pnode.recipes.columns import (
 from p2pnode.recipes.description import ALL_CATEGORIES_MAX, ROWS_MAX, TableDescription
 from p2pnode.recipes.examples import Examples
 from p2pnode.recipes.files import read_table
-from p2pnode.recipes.holdout import VALIDATION_FRACTION, hash_ranks
+from p2pnode.recipes.holdout import VALIDATION_FRACTION, hold_out
 from p2pnode.recipes.notation import Notation
 from p2pnode.recipes.schema import (
     TableSchema,
@@ -131,7 +131,8 @@ class TableReader:
                 task, other = reversed(TASKS) if is_regression else TASKS
                 notices.append(f"the values of {label!r} suggest {task}; or pass --task {other}")
         accepted = {name.strip().lower() for name in self.accept_units}
-        data = LocalTable(table, _hold_out(table, given, seed=seed), given, accepted, notices)
+        is_held_out = hold_out(table, given, notices, seed=seed)
+        data = LocalTable(table, is_held_out, given, accepted, notices)
         if schema is not None:
             data.compare_with_creator()
         return data
@@ -500,31 +501,6 @@ def _labeled_rows(table: Table, label: str, notices: list[str], *, is_regression
             f"{label!r} (first: {table.locate(int(has_label.argmin()))})"
         )
     return table.select(has_label)
-
-
-def _hold_out(table: Table, schema: TableSchema, *, seed: int) -> Any:
-    """Return a mask of the validation rows. Raises `ConfigError` if no other row remains."""
-    columns = [_canonical_cells(table, column) for column in schema.columns]
-    labels = _canonical_cells(table, schema.label)
-    if isinstance(schema.label, NumericColumn):
-        columns.append(labels)  # Otherwise all measurements at one dose could be held out.
-    rows = ["\t".join(cells) for cells in zip(*columns, strict=True)]
-    is_held_out = np.array(hash_ranks(rows, labels, seed=seed)) < VALIDATION_FRACTION
-    if is_held_out.all():
-        message = with_hints(
-            f"{table.name} has too few different rows: all are held out", "add rows"
-        )
-        raise invalid_table(table.name, message)
-    return is_held_out
-
-
-def _canonical_cells(table: Table, column: Column) -> list[str]:
-    """Return text that doesn't depend on the file's format, or on the column's type in it."""
-    if isinstance(column, CategoricalColumn):
-        return list(map(meaning, table.categories(column.name)))
-    values = column.read(table) + 0.0  # This turns -0 into 0.
-    rounded = values if column.dates else values.astype(np.float32)
-    return [value.hex() for value in rounded.tolist()]
 
 
 def _sums(table: Table, column: NumericColumn) -> list[float] | None:
