@@ -11,7 +11,6 @@ from hashlib import sha256
 
 import numpy as np
 
-from p2pnode.errors import with_hints
 from p2pnode.recipes.columns import CategoricalColumn, Column, NumericColumn
 from p2pnode.recipes.schema import TableSchema, is_identifier_name
 from p2pnode.recipes.sheets import invalid_table
@@ -44,10 +43,8 @@ def hold_out(table: Table, schema: TableSchema, notices: list[str], *, seed: int
         ranks = np.where(table.text(name) != "", by_subject, ranks)
     is_held_out: Mask = ranks < VALIDATION_FRACTION
     if is_held_out.all():
-        message = with_hints(
-            f"{table.name} has too few different rows: all are held out", "add rows"
-        )
-        raise invalid_table(table.name, message)
+        message = f"{table.name} has too few different rows: all are held out"
+        raise invalid_table(table.name, message, "add rows")
     return is_held_out
 
 

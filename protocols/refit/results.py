@@ -227,19 +227,16 @@ class Results:
             return
         current = self.current
         known = {each.id: each for each in (current, self._final) if each is not None}
-        if self._ends_run(notice) and (not notice.id or notice.id in known):
+        ends_run = notice.is_final and self._context.model.pace.have_all_stopped
+        if ends_run and (not notice.id or notice.id in known):
             self.latest = known.get(notice.id)
             self.is_final = True
             return
         rank = (notice.has_layer, notice.number, notice.id)
-        is_better = current is None or rank > current.rank or self._ends_run(notice)
+        is_better = current is None or rank > current.rank or ends_run
         if is_better and len(notice.id) == ID_BYTES and notice.id != state.refused:
             state.asked = notice.id
             turn.send(peer, ResultWanted(notice.id))
-
-    def _ends_run(self, notice: ResultNotice) -> bool:
-        is_ending = self._context.model.pace.have_all_stopped and not self.is_final
-        return notice.is_final and notice.model == self._model and is_ending
 
     def _notice(self) -> ResultNotice:
         current = self.current

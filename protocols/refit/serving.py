@@ -42,13 +42,16 @@ class Serving:
         return current if current is not None and current.has_layer else self.copied
 
     @property
+    def _result_id(self) -> bytes:
+        return b"" if self.result is None else self.result.id
+
+    @property
     def is_outdated(self) -> bool:
         """True until the trainer serves what it should."""
-        result = self.result
         current = self._results.current
         if self._is_job_running or (current is not None and current.id != self._told):
             return True
-        return self._served != (b"" if result is None else result.id)
+        return self._served != self._result_id
 
     @property
     def needs_current_model(self) -> bool:
@@ -105,7 +108,7 @@ class Serving:
             outcome=None if result is None else result.body.report.outcome,
             releases_absent=self._releases_absent,
         )
-        self._served = b"" if self.result is None else self.result.id
+        self._served = self._result_id
         self._untold = None
         self._releases_absent = False
         self._is_job_running = True

@@ -21,14 +21,9 @@ class MergedRefitter(Refitter):
     """
 
     def __init__(self, source: RefitSource | None, read_model: Callable[[], State]) -> None:
-        super().__init__()
+        super().__init__(source)
         self.layer: State = {}
-        self._given_source = source
         self._read_model = read_model
-
-    @property
-    def _source(self) -> RefitSource | None:
-        return self._given_source
 
     def _find_obstacle(self) -> RefitObstacle:
         return RefitObstacle.OFF if self._source is None else self._source.obstacle

@@ -73,7 +73,8 @@ class Work:
 class Refitter(ABC):
     """Carries out a `RefitJob`."""
 
-    def __init__(self) -> None:
+    def __init__(self, source: RefitSource | None) -> None:
+        self._source = source
         self._work: Work | None = None
 
     def answer(self, job: RefitJob) -> LayerMeasured | LayerSolved | LayerUsed:
@@ -112,10 +113,6 @@ class Refitter(ABC):
             work.obstacle = RefitObstacle.NO_INPUTS
 
     # What depends on the learner
-
-    @property
-    @abstractmethod
-    def _source(self) -> RefitSource | None: ...
 
     @abstractmethod
     def _find_obstacle(self) -> RefitObstacle:

@@ -159,7 +159,7 @@ class Keeper:
         self.is_released = False
         self._usual_members = min(self._usual_members, census.members)
 
-    def keep(self, copy: Model, *, is_from_refit: bool = True) -> None:
+    def keep(self, copy: Model, *, is_from_refit: bool) -> None:
         """Replace the kept model."""
         self._preferred_rounds = 0
         self._kept = _Kept(
@@ -174,7 +174,7 @@ class Keeper:
         self._preferred_rounds = VERDICT_ROUNDS
 
     def prefer_briefly(self) -> None:
-        """Record that a refit lacks a member, whose absence the rounds show only later."""
+        """Prefer the kept model for at least `RETURN_ROUNDS`."""
         self._preferred_rounds = max(self._preferred_rounds, RETURN_ROUNDS)
 
     def demote(self) -> None:
@@ -235,7 +235,7 @@ class Keeper:
         if not waited % CHECK_ROUNDS and self._is_far_behind(self._kept):
             self.drop()
         else:
-            self._preferred_rounds = max(self._preferred_rounds, RETURN_ROUNDS)
+            self.prefer_briefly()
 
     def _is_far_behind(self, kept: _Kept) -> bool:
         if not self._scorer.is_cheap:

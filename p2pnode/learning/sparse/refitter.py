@@ -79,7 +79,7 @@ class SparseRefitter(Refitter):
         vote: DriftVote,
         find_obstacle: Callable[[], RefitObstacle],
     ) -> None:
-        super().__init__()
+        super().__init__(host.refit_source)
         self._host = host
         self._model = model
         self._authors = authors
@@ -165,7 +165,7 @@ class SparseRefitter(Refitter):
         elif job.outcome is RefitOutcome.LATEST_IS_BEST:
             self._keep(None if work is None or is_worse_here else work.snapshot, is_fitted=False)
         elif job.outcome is RefitOutcome.LACKS_MEMBERS and serves_kept and keeper.has_other_data:
-            keeper.prefer_briefly()
+            keeper.prefer_briefly()  # The rounds show the absence only later.
         elif self._has_lost(job.outcome, work):
             keeper.demote()
         return LayerUsed(is_refused=self._fitted is None, prefers_kept=keeper.preferred is not None)
@@ -214,10 +214,6 @@ class SparseRefitter(Refitter):
         return scores is not None and regression(*scores) > regression_max
 
     # A member's sums
-
-    @property
-    def _source(self) -> RefitSource | None:
-        return self._host.refit_source
 
     def _measure(self, job: MeasureLayer) -> LayerMeasured:
         if job.compares or job.layer.startswith(COMPARISON):
