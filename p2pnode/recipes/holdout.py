@@ -2,7 +2,8 @@
 
 A resumed run continues from weights that were trained on an earlier version of the data. An
 example's role therefore must not depend on the order or the presence of different examples. That
-rules out exact shares, and quotas per class.
+rules out exact shares, and quotas per class. The exception is a table that grows across one of the
+limits on subjects below.
 """
 
 from collections import Counter
@@ -12,7 +13,7 @@ from hashlib import sha256
 import numpy as np
 
 from p2pnode.recipes.columns import CategoricalColumn, Column, NumericColumn
-from p2pnode.recipes.schema import TableSchema, is_identifier_name
+from p2pnode.recipes.schema import TableSchema, is_subject_name
 from p2pnode.recipes.sheets import invalid_table
 from p2pnode.recipes.spellings import meaning
 from p2pnode.recipes.table import Mask, Table
@@ -26,6 +27,7 @@ RANK_BYTES = 6  # A float64 holds these exactly.
 REPEATS_MIN = 0.05
 SUBJECTS_MIN = 20
 SUBJECT_SHARE_MAX = 0.25
+CLASS_SUBJECTS_MIN = 10  # A class with fewer could be held out entirely, and is split by rows.
 
 
 def hold_out(table: Table, schema: TableSchema, notices: list[str], *, seed: int) -> Mask:
@@ -40,7 +42,11 @@ def hold_out(table: Table, schema: TableSchema, notices: list[str], *, seed: int
         notices.append(f"rows with the same {name!r} are held out together")
         subjects = [meaning(value) for value in table.categories(name)]
         by_subject = np.array([_rank(f"{seed} {subject}") for subject in subjects])
-        ranks = np.where(table.text(name) != "", by_subject, ranks)
+        is_grouped = np.array(subjects) != ""
+        if isinstance(schema.label, CategoricalColumn):
+            sizes = Counter(label for label, _ in set(zip(labels, subjects, strict=True)))
+            is_grouped &= np.array([sizes[label] >= CLASS_SUBJECTS_MIN for label in labels])
+        ranks = np.where(is_grouped, by_subject, ranks)
     is_held_out: Mask = ranks < VALIDATION_FRACTION
     if is_held_out.all():
         message = f"{table.name} has too few different rows: all are held out"
@@ -52,7 +58,7 @@ def _find_subject_column(table: Table, schema: TableSchema, rows: list[str]) -> 
     """Return the identifier that groups the most rows, such as a patient's visits."""
     used = {table.find(column.name) for column in (schema.label, *schema.columns)}
     candidates = {}
-    for name in filter(is_identifier_name, table.columns):
+    for name in filter(is_subject_name, table.columns):
         pairs = {pair for pair in zip(table.text(name), rows, strict=True) if pair[0]}
         sizes = Counter(subject for subject, _ in pairs)
         has_repeats = len(sizes) < (1 - REPEATS_MIN) * len(pairs)

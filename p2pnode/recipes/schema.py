@@ -36,6 +36,10 @@ _THING_NAME = re.compile(
     r"\b(product|item|article|brand|model|category|type|store|shop|site|branch|plant|line|machine"
     r"|sensor|station|department|ward|city|region|state|country|drug|crop|day|month) (name|id)$"
 )
+_SUBJECT_NAME = re.compile(
+    r"^(id|mrn|ssn)$"
+    r"|\b(patient|subject|participant|person|customer|client|user|student|employee|animal|cow)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +121,11 @@ def is_identifier_name(column: str) -> bool:
     """Return whether a column has a name such as "patient_id"."""
     words = _words(column)
     return bool(_IDENTIFIER_NAME.search(words) and not _THING_NAME.search(words))
+
+
+def is_subject_name(column: str) -> bool:
+    """Return whether a column identifies whom a row is about, and not a doctor or a record."""
+    return is_identifier_name(column) and bool(_SUBJECT_NAME.search(_words(column)))
 
 
 def _words(column: str) -> str:

@@ -86,12 +86,18 @@ def test_frequent_inputs_are_never_held_out_entirely(labels: Any, tmp_path: Path
 
 @pytest.mark.parametrize("ids", [np.arange(200) // 4, [f"P-{row // 4}" for row in range(200)]])
 def test_the_visits_of_one_patient_share_their_role(ids: Any, tmp_path: Path) -> None:
-    visits = OLD.assign(patient_id=ids, record_id=np.arange(200), x=np.arange(200) // 4 + 0.5)
+    visits = OLD.assign(patient_id=ids, doctor_id=np.arange(200) % 25, x=np.arange(200) // 4 + 0.5)
     site = Site(tmp_path, visits)
     assert len(site.validation) > 16
     assert not first_inputs(site.training) & first_inputs(site.validation)
     _, validation = site.resume(visits[::-2])
     assert first_inputs(validation) == first_inputs(site.validation)
+
+
+def test_a_class_of_one_subject_is_still_learned(tmp_path: Path) -> None:
+    cows = np.arange(200) // 8
+    site = Site(tmp_path, OLD.assign(cow_id=cows, y=[f"breed {cow}" for cow in cows]))
+    assert len(site.training.targets.unique()) == 25
 
 
 def test_five_rows_make_a_class_whichever_are_held_out(tmp_path: Path) -> None:
