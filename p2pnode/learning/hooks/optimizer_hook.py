@@ -67,10 +67,12 @@ class Correction:
         drift: How far a step at the highest learning rate drifts, in the shape of this
             process's part of each parameter.
         scales: Caches the gradient per step of each parameter for the round.
+        means: Likewise for the mean divisor of a sharded parameter, which takes a collective call.
     """
 
     drift: State = field(default_factory=dict)
     scales: dict[str, Tensor] = field(default_factory=dict)
+    means: dict[str, Tensor] = field(default_factory=dict)
 
 
 class OptimizerHook(StepHook):
@@ -116,7 +118,10 @@ class OptimizerHook(StepHook):
     def count_loop_step(self) -> None:
         """Record that a loop has taken a step, whether or not the hook has seen it."""
         self._unseen_steps += 1
-        self._is_replayed |= self._unseen_steps > UNSEEN_STEPS_MAX
+        if self._unseen_steps > UNSEEN_STEPS_MAX:
+            self._is_replayed = True
+            self._peak_rates.clear()
+            self.corrected.clear()
 
     def follow_model(self) -> None:
         """Find the parameters again, because a move or a cast may have replaced them."""
@@ -136,7 +141,7 @@ class OptimizerHook(StepHook):
         """True if nearly all gradients can be corrected, as far as the steps so far show."""
         sizes = {name: value.numel() for name, value in self.parameters.items()}
         known = sum(size for name, size in sizes.items() if name in self._peak_rates)
-        return not self._is_replayed and known >= KNOWN_SHARE_MIN * sum(sizes.values())
+        return known >= KNOWN_SHARE_MIN * sum(sizes.values())
 
     @property
     def can_correct(self) -> bool:
@@ -178,11 +183,11 @@ class OptimizerHook(StepHook):
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> StepArguments | None:
         """Correct the gradients, or return the step's arguments with a closure that does so."""
+        self._unseen_steps = 0
         # A subclass that calls its parent's step runs the hooks twice.
         if self._current == id(optimizer) or not any(self._trained_by(optimizer)):
             return None
         check_optimizer(optimizer)
-        self._unseen_steps = 0
         self._rates.count_step()
         self._current = id(optimizer)
         self._last_steppers |= {name: id(optimizer) for name, _, _ in self._trained_by(optimizer)}
@@ -245,7 +250,7 @@ class OptimizerHook(StepHook):
         if not isinstance(optimizer, LBFGS):  # Its line search needs the true gradient.
             self._measure_and_clip(trained, loss_scale)
         is_known = isinstance(optimizer, KNOWN_OPTIMIZERS)
-        if not (is_known or _has_scale(optimizer)):
+        if self._is_replayed or not (is_known or _has_scale(optimizer)):
             return
         if not is_known:  # It may not use gradients at all.
             delegated = self._delegated.get(optimizer, ())
@@ -276,7 +281,8 @@ class OptimizerHook(StepHook):
                 scale = scale if loss_scale is None else scale * loss_scale.to(gradient.device)
                 drift = correction.drift[name].to(gradient.device)
                 correction.drift[name] = drift  # One upload per round, if the model has moved.
-                scale = scale * _relative_scales(optimizer.state.get(parameter), group, drift)
+                state = optimizer.state.get(parameter)
+                scale = scale * _relative_scales(state, group, correction, name)
                 sign = -1 if group.get("maximize") else 1
                 local_part(gradient.detach()).addcmul_(drift, scale, value=sign / peak_rate)
             if meter:
@@ -345,17 +351,24 @@ def _can_restart(optimizer: Optimizer) -> bool:
     return is_lbfgs and optimizer.param_groups[0]["max_iter"] >= RESTART_ITERATIONS_MIN
 
 
-def _relative_scales(state: object, group: _Group, drift: Tensor) -> Tensor | float:
+def _relative_scales(
+    state: object, group: _Group, correction: Correction, name: str
+) -> Tensor | float:
     """Return the factor on each parameter's correction that keeps it to `AMPLIFICATION_MAX`."""
     if not (isinstance(state, dict) and isinstance(group.get("eps"), Real)):
         return 1.0
-    moments: Any = local_part(state.get("exp_avg_sq", state.get("square_avg")))
+    drift = correction.drift[name]
+    all_moments: Any = state.get("exp_avg_sq", state.get("square_avg"))
+    moments = local_part(all_moments)
     if type(moments) is not type(drift):
         return 1.0  # There are none, or they are quantized.
     if (moments.shape, moments.device) != (drift.shape, drift.device):
         return 1.0  # They are factored, or offloaded.
     divisors: Tensor = moments.float().sqrt().add_(group["eps"])
-    return divisors.mul_(AMPLIFICATION_MAX / divisors.mean()).nan_to_num_().clamp_(max=1)
+    if is_sharded(all_moments) and name not in correction.means:
+        correction.means[name] = _mean_root(all_moments) + group["eps"]
+    mean = correction.means[name] if is_sharded(all_moments) else divisors.mean()
+    return divisors.mul_(AMPLIFICATION_MAX / mean).nan_to_num_().clamp_(max=1)
 
 
 def _gradient_per_step(optimizer: Optimizer, group: _Group, parameter: Tensor) -> Tensor:

@@ -253,7 +253,7 @@ class Keeper:
             state["was_released"] = True
         if (census := self.census) is not None:
             state["census"] = [census.weights.tolist(), census.members, census.has_drift]
-        kept = self._kept
+        kept = None if self.weights is None else self._kept
         if kept is not None and (is_served or (self.is_small and self._usual_members)):
             rounds = self._preferred_rounds or int(is_served and self._usual_members > 0)
             state["model"] = [kept.statistics, kept.steps, kept.is_from_refit, rounds]

@@ -4,6 +4,7 @@ Such a job is a single node. Rank 0 talks to the swarm and broadcasts every chan
 """
 
 import os
+from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 import torch
@@ -17,7 +18,7 @@ from p2pnode.protocols.encoding.tensors import is_sharded
 # The latest broadcasts are kept alive, so that Gloo's thread does not free their tensors. It would
 # need the GIL for that, and a process group that is destroyed at the same moment waits for the
 # thread while it holds the GIL: a deadlock (torch 2.13, pytorch/pytorch#56297).
-_recent_broadcasts: list[dist.Work] = []
+_recent_broadcasts: deque[dist.Work] = deque(maxlen=4)
 
 
 class Ranks:

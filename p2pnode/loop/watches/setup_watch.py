@@ -79,7 +79,11 @@ class SetupWatch(StepHook):
         check_optimizer(optimizer)  # `OptimizerHook` does not see the first step.
         rate = base_rate(optimizer, self._shared)
         if self._optimizer_steps and rate != self._rate:
-            initial = read_rate(optimizer.defaults.get("lr"))
+            constructed = optimizer.defaults.get("lr")
+            is_overwritten = isinstance(constructed, Tensor) and any(
+                group.get("lr") is constructed for group in optimizer.param_groups
+            )
+            initial = 0.0 if is_overwritten else read_rate(constructed)
             rate = initial if rate <= initial else 0.0  # Otherwise that is a placeholder.
         self._optimizer_id = id(optimizer)
         self._optimizer_name = type(optimizer).__name__

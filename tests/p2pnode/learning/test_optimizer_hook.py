@@ -429,10 +429,17 @@ def test_a_loop_whose_steps_are_replayed_is_not_corrected(
         hook.count_loop_step()
     assert hook.can_correct
 
+    other = Slope()
+    for _ in range(2 * UNSEEN_STEPS_MAX):  # Such as a phase in which only a local head is trained.
+        train(other, SGD(other.parameters(), RATE))
+        hook.count_loop_step()
+    assert hook.can_correct
+
     for _ in range(UNSEEN_STEPS_MAX):
         hook.count_loop_step()
     train(model, optimizer)  # Such as a last batch of another size.
     assert not hook.can_correct
+    assert not hook.corrected
 
 
 def rest_of_gradient(*, is_capturing: bool) -> list[float]:

@@ -163,11 +163,11 @@ def train_corrected(model: nn.Module, ranks: Ranks | None) -> Tensor:
     drift = {"weight": torch.full((3, 4), 2**-8), "bias": torch.tensor([1, -1, 2]) * 2**-8}
     inputs = torch.linspace(1, 2, 8).view(2, 4)
     for step in range(20):
-        if step == 5:
+        if step >= 5:
             is_leader = ranks is None or ranks.is_leader
             loop.exchange(partial(loop.correct, Correction(drift)) if is_leader else None)
         optimizer.zero_grad()
-        model(inputs).sum().backward()
+        (model(inputs) @ torch.tensor([1, 1, 0.001])).sum().backward()  # One shard is damped.
         optimizer.step()
         loop.step(None)
     assert loop.optimizers.can_correct
