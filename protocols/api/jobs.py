@@ -343,6 +343,7 @@ class Terms:
         is_on_hold: True while the node works on the sum. Even a required fragment waits for that.
         accepted_changes: The number of `AcceptChange` events since the node's start.
         label_check: Whether to summarize classes, and whether to drop rounds because of them.
+        is_refit: See `ModelState`.
         aggregated: If set, updates go to the node when it asks for them, and not into the log.
     """
 
@@ -363,6 +364,7 @@ class Terms:
     accepted_changes: int = 0
     label_check: LabelCheck = LabelCheck.OFF
     aggregated: Aggregated | None = None
+    is_refit: bool = False
 
     @property
     def polled(self) -> Aggregated:

@@ -129,6 +129,7 @@ class ModelState:
         logs: That ledger in `sparse` mode, whose model has `parameters` parameters.
         has_published: True if that ledger had entries of this node when it started.
         copy_s: The time in which this node can send one copy of an update, or 0 if unknown.
+        is_refit: True if the members' data differ, and the latest refit has improved the model.
         routes: The forwarder of its updates for each peer that has one; see `planned.routes`.
         satisfied: The peers that have stated that they need no training; see `resting`.
     """
@@ -153,6 +154,7 @@ class ModelState:
     parameters: int = 0
     has_published: bool = False
     copy_s: float = 0.0
+    is_refit: bool = False
     # `ProgressMode`. The simulator may do without it, and send `PaceSet`.
     pace: Pace = OPEN_ENDED
     routes: Mapping[PeerId, PeerId] = field(default_factory=dict)

@@ -387,6 +387,12 @@ class Refit:
         return self._obstacle
 
     @property
+    def repairs_drift(self) -> bool:
+        """True if the members' data differ, and the latest refit has improved the model."""
+        is_kept = self._report is not None and self._report.outcome is RefitOutcome.KEPT
+        return is_kept and self._corrects_drift
+
+    @property
     def _may_lead(self) -> bool:
         if not self._context.active:
             return False

@@ -279,6 +279,7 @@ class LedgerMode(LearningMode):
         self._pass_on_events(turn.now)
         if self.refit is not None:
             self.refit.advance(turn)
+            model.is_refit = self.refit.repairs_drift
         digest = self.refit.end_digest() if self.refit else self.ledger.digest
         model.end_digest = b"" if replicator.adoption.may_replace_ledger else digest
         model.entries = self.ledger.entries

@@ -169,6 +169,7 @@ class Rounds:
             accepted_changes=self._accepted_changes,
             label_check=self._model.label_check,
             aggregated=self._aggregated,
+            is_refit=self._model.is_refit,
         )
 
     def _follow_peers(self, now: float) -> None:

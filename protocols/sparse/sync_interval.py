@@ -26,6 +26,9 @@ FIRST_ROUND_STEPS = 4  # Of an open-ended run. Every second round adds a step.
 AUTHORS_PER_FIRST_STEP = 4  # A crowd's short rounds would be too much traffic.
 PLANNED_ROUNDS = 100  # A short plan has shorter rounds, so that there is room for this many.
 PLANNED_ROUNDS_MIN = 25
+# Once a refit has worked, because it repairs most of what long rounds cost. With fewer, the first
+# long round would end the drift correction.
+REFIT_ROUNDS_MIN = 9
 # Until its updates have had room for each parameter four times, a member's remainder may hold
 # much of what it has learned.
 UPDATES_MIN = 4 * COMPRESSION_RATIO
@@ -80,11 +83,12 @@ def earliest_step(
     return -(-next_tick * plan // ticks)
 
 
-def latest_step(last_step: int, *, plan: int, fragments: int) -> float:
+def latest_step(last_step: int, *, plan: int, fragments: int, is_refit: bool = False) -> float:
     """Return the step at which a fragment must follow that of `last_step`, or infinity."""
     if not plan:
         return math.inf
-    step = last_step + max(1, plan // (PLANNED_ROUNDS_MIN * fragments))
+    rounds = REFIT_ROUNDS_MIN if is_refit else PLANNED_ROUNDS_MIN
+    step = last_step + max(1, plan // (rounds * fragments))
     return min(step, plan) if last_step < plan else step
 
 

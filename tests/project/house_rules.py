@@ -72,7 +72,7 @@ TENSOR_FACTORIES = re.compile(
 
 MODEL_STATE_FIELDS = frozenset(field.name for field in fields(ModelState))
 _END = ("end_digest", "has_finished")  # A node has only one of the modes that train.
-_LEDGER = ("entries", "logs", "parameters", "has_published", "copy_s")
+_LEDGER = ("entries", "logs", "parameters", "has_published", "copy_s", "is_refit")
 MODEL_STATE_OWNERS = {
     "protocols/core/core.py": ("privacy", "pace"),  # The pace only without a `ProgressMode`.
     "protocols/gossip/local_model.py": ("digest", "size", "age", "steps", "sequence"),

@@ -5,6 +5,7 @@ A `Publisher` decides when a fragment is due, which slices it covers, and where 
 
 import math
 from abc import ABC, abstractmethod
+from dataclasses import replace
 
 from p2pnode.learning.host import Host
 from p2pnode.learning.sparse.live_model import LiveModel
@@ -128,10 +129,12 @@ class DirectPublisher(Publisher):
     def due_step(self, terms: Terms) -> float:
         if not terms.count:
             return math.inf
-        if self.is_plan_only or self.is_throttled or terms.compute_s == math.inf:
+        if self.is_plan_only or terms.compute_s == math.inf:
             return self.latest_step(terms)
         transfer_steps = math.ceil(terms.compute_s / self.step_s)
         step = max(self.earliest_step(terms), self.fragment_step + transfer_steps, self._host.steps)
+        if self.is_throttled:  # Only a slow link is worth the accuracy that fewer rounds cost.
+            step = max(step, self.latest_step(replace(terms, is_refit=False)))
         if self._would_delay_epoch(terms, step, transfer_steps=transfer_steps):
             step = self._epoch_end + 1
         if terms.plan:
@@ -155,8 +158,13 @@ class DirectPublisher(Publisher):
     def latest_step(self, terms: Terms) -> float:
         if self.owed_entries or terms.is_finishing:
             return 0
-        fragments = self._fragments(terms)
-        return sync_interval.latest_step(self.fragment_step, plan=terms.plan, fragments=fragments)
+        return self.required_step(terms, fragments=self._fragments(terms))
+
+    def required_step(self, terms: Terms, *, fragments: int) -> float:
+        """Return the step at which the plan requires the next of this many fragments."""
+        return sync_interval.latest_step(
+            self.fragment_step, plan=terms.plan, fragments=fragments, is_refit=terms.is_refit
+        )
 
     def quiet_steps(self, terms: Terms) -> int:
         return sync_interval.ROUND_STEPS * (2 if terms.count else 1)

@@ -223,7 +223,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             self._own,
             self._attendance,
             self._gradients,
-            self._model.parameters,
+            self._model,
             has_ledger=settings.has_ledger,
             keeps_pace=settings.keeps_pace,
         )

@@ -23,6 +23,7 @@ import math
 from collections.abc import Container, Sequence
 from statistics import median_low, mode
 
+from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.records.store import tag_of
 from p2pnode.protocols.rounds.planned.attendance import Attendance, Member
 from p2pnode.protocols.rounds.planned.gradients import GradientExchange
@@ -62,7 +63,7 @@ class Pacing:
         own: This member's first record.
         attendance: The other members.
         gradients: Knows whose gradients the loop waits for.
-        parameters: The size of the model, in `sparse` mode.
+        model: Determines when members must publish, in `sparse` mode.
         has_ledger: See the module docstring, also for `keeps_pace`.
 
     Attributes:
@@ -77,7 +78,7 @@ class Pacing:
         own: ProgressRecord,
         attendance: Attendance,
         gradients: GradientExchange,
-        parameters: int,
+        model: ModelState,
         *,
         has_ledger: bool,
         keeps_pace: bool,
@@ -90,7 +91,7 @@ class Pacing:
         self.known_position = own.run_position
         self._attendance = attendance
         self._gradients = gradients
-        self._parameters = parameters
+        self._model = model
         self._claim = 0.0  # Infinite if the others have ended the run.
         self._expected: list[Member] = []
         self._creators_ledger = b""  # With which it has ended an open-ended run.
@@ -386,8 +387,13 @@ class Pacing:
 
     def _transit_limit(self, member: Member) -> float:
         author_plan = member.record.plan
-        fragments = count_fragments(self._parameters, author_plan)
-        return member.transit.steps_max(self.own.plan, author_plan=author_plan, fragments=fragments)
+        fragments = count_fragments(self._model.parameters, author_plan)
+        return member.transit.steps_max(
+            self.own.plan,
+            author_plan=author_plan,
+            fragments=fragments,
+            is_refit=self._model.is_refit,
+        )
 
     def _holds(self, member: Member, ahead: ProgressRecord) -> bool:
         return ahead.steps >= self._limit_by(member, ahead)

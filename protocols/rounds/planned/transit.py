@@ -64,10 +64,12 @@ class Transit:
         while self.has_news(logs):
             self._arrived = self._missing.popleft()
 
-    def steps_max(self, plan: int, *, author_plan: int, fragments: int) -> float:
+    def steps_max(self, plan: int, *, author_plan: int, fragments: int, is_refit: bool) -> float:
         """Return how many steps of `plan` this member may take until a fragment arrives."""
         if not self.is_awaited:
             return math.inf
-        due = latest_step(self._arrived.step, plan=author_plan, fragments=fragments)
+        due = latest_step(
+            self._arrived.step, plan=author_plan, fragments=fragments, is_refit=is_refit
+        )
         position = max(due, self._missing[0].step) / author_plan
         return math.floor((position + DELAY_MAX) * plan) + 1

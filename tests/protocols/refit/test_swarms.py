@@ -13,7 +13,10 @@ from p2pnode.protocols.api.jobs import SolveLayer
 from p2pnode.protocols.api.refit import FittedLayer, RefitObstacle, RefitOutcome, RefitReport
 from p2pnode.protocols.refit.messages import FitPiece, FitPoll, Payload, ResultNotice
 from p2pnode.protocols.refit.results import Result, ResultBody
+from p2pnode.protocols.sparse import sync_interval
 from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.simulations.scenarios.scenario import Scenario
+from p2pnode.simulations.simulation import Simulation
 from p2pnode.tasks.digits import digits
 from tests.protocols.refit.swarms import are_all_fitted, rest, served
 from tests.support.core import ledger_mode
@@ -199,3 +202,27 @@ def test_a_leader_that_falls_silent_holds_the_others_up_only_for_a_while():
     swarm.run(1)
     swarm.settle(30)
     assert_one_good_model(swarm)
+
+
+@pytest.mark.long
+def test_a_plan_waits_less_for_slow_links_once_a_refit_has_worked(monkeypatch):
+    def seconds():
+        scenario = Scenario(
+            nodes=3,
+            split="classes",
+            node_classes=4,
+            hidden=(1024, 16),
+            lr=0.05,
+            steps=(250,),
+            step_s=0.005,
+            bandwidth_mbit=0.2,
+            seconds=600,
+            evaluate_s=1e6,
+        )
+        result = Simulation(scenario).run()
+        assert not result.failures
+        return result.virtual_seconds
+
+    shortened = seconds()
+    monkeypatch.setattr(sync_interval, "REFIT_ROUNDS_MIN", sync_interval.PLANNED_ROUNDS_MIN)
+    assert shortened < seconds()
