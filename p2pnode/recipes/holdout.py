@@ -13,10 +13,11 @@ from hashlib import sha256
 import numpy as np
 
 from p2pnode.recipes.columns import CategoricalColumn, Column, NumericColumn
+from p2pnode.recipes.readings import Mask
 from p2pnode.recipes.schema import TableSchema, is_subject_name
 from p2pnode.recipes.sheets import invalid_table
 from p2pnode.recipes.spellings import meaning
-from p2pnode.recipes.table import Mask, Table
+from p2pnode.recipes.table import Table
 
 VALIDATION_FRACTION = 0.2
 # This many equal examples count as duplicates, and share one role. Further copies are ranked

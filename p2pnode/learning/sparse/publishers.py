@@ -132,7 +132,9 @@ class DirectPublisher(Publisher):
         if self.is_plan_only or terms.compute_s == math.inf:
             return self.latest_step(terms)
         transfer_steps = math.ceil(terms.compute_s / self.step_s)
-        step = max(self.earliest_step(terms), self.fragment_step + transfer_steps, self._host.steps)
+        step: float = max(
+            self.earliest_step(terms), self.fragment_step + transfer_steps, self._host.steps
+        )
         if self.is_throttled:  # Only a slow link is worth the accuracy that fewer rounds cost.
             step = max(step, self.latest_step(replace(terms, is_refit=False)))
         if self._would_delay_epoch(terms, step, transfer_steps=transfer_steps):
@@ -143,7 +145,7 @@ class DirectPublisher(Publisher):
                 step = max(step, terms.plan)
         return min(step, self.latest_step(terms))
 
-    def _would_delay_epoch(self, terms: Terms, step: int, *, transfer_steps: int) -> bool:
+    def _would_delay_epoch(self, terms: Terms, step: float, *, transfer_steps: int) -> bool:
         """All members would wait for a fragment that is in transit when an epoch ends.
 
         An update of one fragment is not postponed. It is too small to delay anyone much, and too
