@@ -19,6 +19,7 @@ from p2pnode.cli.recipes.run_flags import RunFlags
 from p2pnode.cli.recipes.train_view import describe_comparison, describe_scores
 from p2pnode.cli.render import Document, Screen
 from p2pnode.config.invitation import date, decode
+from p2pnode.cpus import default_threads
 from p2pnode.errors import ConfigError, ErrorCode, with_hints
 from p2pnode.ipc.statistics import COUNT_MIN
 from p2pnode.loop.outcome import Outcome
@@ -96,6 +97,7 @@ def run_stages(reader: TableReader, options: TrainOptions, screen: Screen) -> No
     training, validation = agreement.data.tensors(agreement.description)
     if options.evaluates_only:
         validation = training + validation
+    torch.set_num_threads(default_threads())  # Threads that share a CPU wait for each other.
     torch.manual_seed(options.seed)
     mean_count = (1 - VALIDATION_FRACTION) * agreement.count / max(1, agreement.members)
     round_steps = steps_per_round(mean_count)
