@@ -56,6 +56,11 @@ class Objective:
     smoothing: float
     is_verified: bool
 
+    @property
+    def is_plain(self) -> bool:
+        """True without class weights and smoothing, which need no evidence to be measured again."""
+        return not self.smoothing and bool(np.allclose(self.class_weights, 1, atol=TOLERANCE))
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Samples:

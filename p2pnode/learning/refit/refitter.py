@@ -75,6 +75,7 @@ class Refitter(ABC):
 
     def __init__(self, source: RefitSource | None) -> None:
         self._source = source
+        self._has_plain_loss = False
         self._work: Work | None = None
 
     def answer(self, job: RefitJob) -> LayerMeasured | LayerSolved | LayerUsed:
@@ -210,7 +211,10 @@ class Refitter(ABC):
             is_validation=np.repeat([each.is_validation for each in observed], sizes),
             samples=self._own_weight(source),
         )
-        is_usable = objective.is_verified and len(records.fitted.labels)
+        # A model that is sure of all local samples gives no evidence, which would prevent refits.
+        is_known = objective.is_verified or (self._has_plain_loss and objective.is_plain)
+        self._has_plain_loss = is_known and objective.is_plain
+        is_usable = is_known and len(records.fitted.labels)
         return records if is_usable else RefitObstacle.FEW_SAMPLES
 
     def _sums_at(self, work: Work, packed: bytes) -> bytes:
