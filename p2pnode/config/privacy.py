@@ -16,7 +16,7 @@ RANGES = {
     "batch_size": (0, 10**8),
     "lr_factor": (0.0, 1e3),
 }
-# Among 16 samples, one image could no longer be reconstructed (docs/how-to/privacy.md).
+# With fewer, updates reveal much about single records (docs/how-to/privacy.md).
 SAMPLES_MIN = 32
 EXAMPLE = "{epsilon = 8, steps = 1000}"
 
