@@ -318,6 +318,7 @@ class Core:
             return math.inf
         membership = self._membership
         pace = self._model.pace
+        membership.keeps_links = self._model.keeps_links
         has_other_needs = membership.needs_all_links != pace.needs_all_links
         if membership.run_members != pace.members or has_other_needs:
             membership.run_members = pace.members

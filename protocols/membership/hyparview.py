@@ -59,6 +59,7 @@ FILL_S_MAX = 10.0
 SHUFFLE_GAP_S = 2.5
 # Wait for a hello and a neighbor reply before dialing another contact too.
 ASK_S = 1.0
+ROTATIONS_SKIPPED_MAX = 4  # In a row, so that no peer can freeze the overlay.
 REACH_S = 10.0  # A full view redials a lost peer or a seed this often.
 
 
@@ -80,6 +81,7 @@ class Membership:
     Attributes:
         run_members: The number of members in this node's planned run, or 0. The core sets it.
         needs_all_links: See `Pace`. The core sets it too.
+        keeps_links: See `ModelState`. Likewise.
     """
 
     def __init__(
@@ -100,6 +102,8 @@ class Membership:
         self._limits = limits
         self.run_members = 0
         self.needs_all_links = False
+        self.keeps_links = False
+        self._skipped_rotations = 0
         self._is_newcomer = not contacts  # Until it has had an active peer.
         self._randomness = randomness
         self._links = links
@@ -459,6 +463,10 @@ class Membership:
 
         This breaks up cliques, and changing partners also mixes models faster.
         """
+        if self.keeps_links and self._skipped_rotations < ROTATIONS_SKIPPED_MAX:
+            self._skipped_rotations += 1
+            return
+        self._skipped_rotations = 0
         if len(self.active) < self._view_max:
             return
         strangers = [

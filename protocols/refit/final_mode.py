@@ -109,6 +109,7 @@ class FinalRefitMode(LearningMode):
                 job = replace(job, layer=FittedLayer())
             self._is_job_running = True
             turn.add(job)
+        self._model.keeps_links = refit.is_under_way
         is_settled = self._final.has_finished and refit.is_settled
         self._model.refit_digest = refit.end_digest() if is_settled else b""
 

@@ -116,12 +116,13 @@ class Refit:
         self._has_averages = False
         self._compares = False  # True if the last poll that it has led was for a comparison.
         self._report: RefitReport | None = None
-        self._awaits_copy = False  # True from a peer's poll during training until its result.
+        self._awaited: FitPoll | None = None  # A peer's poll for a refit, until its result.
         # The shared model, and what this member has done for it.
         self._basis: tuple[bytes, bytes] | None = None
         self._model = b""
         self._leads = 0
         self._witnessed = b""  # The id of the last result in whose refit it has taken part.
+        self._was_cut_off = False  # From its last refit, which has then lacked this member.
         self._is_wanted = False  # True while the script waits.
         self._wanted_leads = 0
         self._offers = 0
@@ -231,8 +232,9 @@ class Refit:
     def _finish(self, fit: Fit, result: Result, turn: Turn) -> None:
         self._tree.finish(fit, result.data, turn)
         self._witnessed = result.id
-        self._awaits_copy = False
+        self._awaited = None
         if not fit.poll.is_comparison:
+            self._was_cut_off = False
             report = result.body.report
             self._report = self._report if report.outcome in _COMPARED else report
             is_earlier = report.outcome is RefitOutcome.EARLIER_IS_BETTER
@@ -258,8 +260,10 @@ class Refit:
             case FitPoll():
                 self._number = max(self._number, message.number)
                 if self._tree.on_poll(peer, message, turn):
+                    if fit is not None and fit.is_leader and not fit.poll.is_training:
+                        self._leads = max(0, self._leads - 1)  # A rival's refit may fail too.
                     self._occasions.on_fit_begun(message.id)
-                    self._awaits_copy = message.is_training and not message.is_comparison
+                    self._awaited = None if message.is_comparison else message
                     self._retry_at = -math.inf
             case FitLeft() if fit is not None and fit.poll.id == message.id:
                 self._tree.on_left(peer, turn)
@@ -300,13 +304,19 @@ class Refit:
         self.results.advance(turn)
         if (fit := self._tree.fit) is not None:
             self._supervise(fit, turn)
-        if self._awaits_copy and self._tree.fit is None:
-            self._awaits_copy = False
-            self._occasions.on_result_lost()
+        if self._awaited is not None and self._tree.fit is None:
+            self._on_result_lost(self._awaited)
         self._follow_copy(turn.now)
         if self._is_wanted and self.is_settled:
             self._is_wanted = False
             turn.add(RefitSettled())
+
+    def _on_result_lost(self, poll: FitPoll) -> None:
+        self._awaited = None
+        if poll.is_training:
+            self._occasions.on_result_lost()
+        else:
+            self._was_cut_off = poll.model == self._model
 
     def _follow_model(self, now: float) -> None:
         basis = (self._subject.digest, self._rounds.statistics.values)
@@ -321,6 +331,7 @@ class Refit:
         self._model = sha256(b"".join(basis)).digest()[:MODEL_BYTES]
         self._offers = 0
         self._leads = 0
+        self._was_cut_off = False
         self._occasions.on_model_changed(now)
         self.results.follow_model(self._model)
 
@@ -387,6 +398,11 @@ class Refit:
         return self._obstacle
 
     @property
+    def is_under_way(self) -> bool:
+        """True while this member takes part in a refit."""
+        return self._tree.fit is not None
+
+    @property
     def repairs_drift(self) -> bool:
         """True if the members' data differ, and the latest refit has improved the model."""
         is_kept = self._report is not None and self._report.outcome is RefitOutcome.KEPT
@@ -410,7 +426,7 @@ class Refit:
         if self._is_wanted and self._wanted_leads >= LEADS_MAX:
             return False
         current = self.results.current
-        if current is None:
+        if current is None or (self._was_cut_off and not current.has_layer):
             return True
         if self._may_compare and current.body.report.outcome.lacks_sums:
             return True
@@ -501,7 +517,7 @@ class Refit:
             self._wanted_leads += 1
             current = self.results.current
             has_failed = current is not None and current.body.report.outcome.lacks_sums
-            self._compares = has_failed and self._may_compare
+            self._compares = has_failed and self._may_compare and not self._was_cut_off
         elif (self._has_different_data or self._may_compare) and occasions.is_interval_over:
             self._compares = not (self._has_different_data and occasions.is_refit_due)
             if self._compares and not self._may_compare:

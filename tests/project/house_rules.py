@@ -72,13 +72,13 @@ TENSOR_FACTORIES = re.compile(
 
 MODEL_STATE_FIELDS = frozenset(field.name for field in fields(ModelState))
 _END = ("end_digest", "has_finished")  # A node has only one of the modes that train.
-_LEDGER = ("entries", "logs", "parameters", "has_published", "copy_s", "is_refit")
+_LEDGER = ("entries", "logs", "parameters", "has_published", "copy_s", "is_refit", "keeps_links")
 MODEL_STATE_OWNERS = {
     "protocols/core/core.py": ("privacy", "pace"),  # The pace only without a `ProgressMode`.
     "protocols/gossip/local_model.py": ("digest", "size", "age", "steps", "sequence"),
     "protocols/gossip/rounds.py": (*_END, "is_apart"),
     "protocols/modest/mode.py": (*_END, "is_apart"),
-    "protocols/refit/final_mode.py": ("refit_digest",),
+    "protocols/refit/final_mode.py": ("refit_digest", "keeps_links"),
     "protocols/pausing.py": _END,
     "protocols/rounds/mode.py": (*_END, *_LEDGER),
     "protocols/rounds/planned/mode.py": ("pace", "routes", "satisfied"),

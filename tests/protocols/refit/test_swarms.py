@@ -147,6 +147,15 @@ def test_a_death_during_the_refit_blocks_nobody(victim, exchange):
         assert_one_good_model(swarm)
 
 
+def test_a_slow_refit_succeeds_although_the_overlay_rotates():
+    swarm = trained_swarm(10, limits=replace(LAPTOP, swap_s=2.0, active_view_max=3), seconds=4)
+    for node in swarm.running:
+        node.jobs.seconds = lambda job: 0.3 if isinstance(job, SolveLayer) else 0.01
+    rest(swarm)
+    swarm.settle(60)
+    assert_one_good_model(swarm)
+
+
 def test_a_member_under_a_data_cap_sends_no_sums_but_gets_the_layer():
     swarm = trained_swarm(10)
     swarm.post(5, ev.BulkAllowed(False))
