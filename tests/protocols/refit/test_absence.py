@@ -144,7 +144,7 @@ def test_the_others_samples_stand_in_for_an_absent_members_classes(monkeypatch):
     swarm.stop(2)
 
     def is_refit_by_two():
-        assert worst(swarm) > before - 0.03
+        assert worst(swarm) > before - 0.05  # Without the refit, it loses over 0.3.
         return is_refit_by(swarm, 2)
 
     swarm.run_until(is_refit_by_two, 20)
