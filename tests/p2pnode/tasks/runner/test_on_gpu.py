@@ -43,7 +43,7 @@ def gpu() -> Iterator[GpuProcess]:
         yield process
 
 
-def start(directory: Path, task: Callable[[Shard], Task], **settings: Any) -> TaskSession:
+def start(directory: Path, task: Callable[[Shard], Task] | str, **settings: Any) -> TaskSession:
     blobs = Path(tempfile.mkdtemp(dir=directory)) / "blobs"
     blobs.mkdir()
     defaults = {"init_seed": 1, "swarm": bytes(16), "author": bytes(32), "merge_momentum": 0.4}
@@ -102,7 +102,8 @@ def mixed_precision(shard: Shard) -> Task:
 
 
 def resume_on_both_devices(directory: Path, mode: str) -> None:
-    session = partial(start, directory, mixed_precision, mode=mode)
+    task = f"{__name__}:mixed_precision"  # A checkpoint stores the name.
+    session = partial(start, directory, task, mode=mode)
     node = session(evaluate_alone=True)
     if mode == "models":
         node.train(3)
