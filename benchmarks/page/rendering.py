@@ -46,7 +46,6 @@ def render(store: Store, check: Check) -> dict[Path, str]:
         "mean": lambda name, *figure: cell(runs[name], *figure).partition(" ")[0],
         "grid_runs": len(grid),
         "behind": lambda arm: sum(is_behind(seeds, arm) for seeds in grid.values()),
-        "new_data": lambda name: cell([run["new_data"] for run in runs[name]], "worst_file"),
     }
 
     def fill(name: str) -> str:
