@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass, fields
 
+from p2pnode.protocols.wire.limits import LARGE_FRAME_BYTES_MAX
+
 YAMUX_WINDOW_BYTES = 256 * 1024  # The initial window of every stream (Yamux specification).
 
 # Pairs of limits in which the first must not exceed the second.
@@ -29,8 +31,7 @@ class TransportLimits:
 
     # Frames
 
-    # Two batches of a large model. The core limits all other messages to 12 KiB.
-    control_frame_bytes_max: int = 128 * 1024
+    control_frame_bytes_max: int = LARGE_FRAME_BYTES_MAX  # The core limits most to 12 KiB.
     # A chunk of 256 KiB, its proof and its header.
     bulk_frame_bytes_max: int = 256 * 1024 + 4 * 1024
     bulk_queue_bytes_max: int = 8 * 1024 * 1024  # Per peer: two windows of 16 chunks.

@@ -566,6 +566,7 @@ class LayerSolved:
     question: bytes = field(default=b"", repr=False)
     report: RefitReport | None = None
     layer: FittedLayer = field(default_factory=FittedLayer)
+    attachment: bytes = field(default=b"", repr=False)  # See `FittedLayer.is_attached`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -588,6 +589,7 @@ class LayerUsed:
 
     is_refused: bool = False  # True if the job's layer is not served.
     prefers_kept: bool = False
+    attachment: bytes = field(default=b"", repr=False)  # If the job has lacked it.
 
 
 @dataclass(frozen=True, slots=True)
@@ -600,6 +602,7 @@ class UseLayer(Request[LayerUsed]):
         is_checked: Whether to refuse a layer that is far worse on local data.
         outcome: That of the refit, unless the trainer only has to give a copy up.
         releases_absent: True if the trainer must forget the members that are absent.
+        attachment: The model that `layer` names. After a restart, only the trainer has that.
     """
 
     layer: FittedLayer
@@ -607,6 +610,7 @@ class UseLayer(Request[LayerUsed]):
     is_checked: bool = False
     outcome: RefitOutcome | None = None
     releases_absent: bool = False
+    attachment: bytes = field(default=b"", repr=False)
 
 
 RefitJob = MeasureLayer | SolveLayer | UseLayer

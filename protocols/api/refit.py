@@ -2,7 +2,8 @@
 
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum
-from typing import Annotated
+from hashlib import sha256
+from typing import Annotated, Self
 
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.fields import Cap
@@ -12,6 +13,9 @@ LAYER_FEATURES_MAX = 1 << 14
 LAYER_CLASSES_MAX = 1 << 12
 LAYER_BYTES_MAX = 4 * LAYER_VALUES_MAX
 WHOLE_MODEL = "*"  # In place of a name: the values are those of all shared parameters.
+# A model above `LAYER_VALUES_MAX` is attached to its result. This many fit in a trainer's message.
+ATTACHED_VALUES_MAX = 120 << 20
+ATTACHED = "#"  # In place of the bias: the values are the attachment's SHA-256, in hexadecimal.
 WITH_AVERAGES = "+"  # Before a name, if the values end with pooled averages.
 LAYER_ID_BYTES = 8
 COMPARISON = b"\x00cmp"  # The start of a `FitPoll.layer` that asks for a comparison.
@@ -71,7 +75,7 @@ class FittedLayer:
 
     Attributes:
         weight: The name of its matrix, `WHOLE_MODEL`, or empty if there is no layer.
-        bias: The name of its bias, or empty if that is not trained.
+        bias: The name of its bias, `ATTACHED`, or empty if the bias is not trained.
         values: The matrix and then the bias, as little-endian 32-bit floats.
     """
 
@@ -83,6 +87,20 @@ class FittedLayer:
     def is_whole(self) -> bool:
         """True if it holds a whole model that a member has kept."""
         return self.weight.removeprefix(WITH_AVERAGES) == WHOLE_MODEL
+
+    @property
+    def is_attached(self) -> bool:
+        """True if it only names such a model."""
+        return self.is_whole and self.bias == ATTACHED
+
+    @classmethod
+    def naming(cls, attachment: bytes) -> Self:
+        """Return what stands for the values of a large model."""
+        return cls(WHOLE_MODEL, ATTACHED, sha256(attachment).hexdigest().encode())
+
+    def names(self, attachment: bytes) -> bool:
+        """Return True if this stands for the attachment. Averages may follow the hash."""
+        return self.is_attached and self.values.startswith(self.naming(attachment).values)
 
 
 @dataclass(frozen=True, slots=True)

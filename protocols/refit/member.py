@@ -211,7 +211,7 @@ class Refit:
         self._offered_for = b""
         if result.report is not None:
             signed = self._sign(result.report, result.layer, self._next_number(), model)
-            self.results.offer(signed, now)
+            self.results.offer(replace(signed, attachment=result.attachment), now)
 
     def _sign(self, report: RefitReport, layer: FittedLayer, number: int, model: bytes) -> Result:
         body = ResultBody(self._context.identity.peer, number, model, report, layer)

@@ -4,7 +4,13 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Annotated
 
-from p2pnode.protocols.api.refit import COMPARISON, EXCHANGES_MAX, LAYER_BYTES_MAX, LAYER_ID_BYTES
+from p2pnode.protocols.api.refit import (
+    ATTACHED_VALUES_MAX,
+    COMPARISON,
+    EXCHANGES_MAX,
+    LAYER_BYTES_MAX,
+    LAYER_ID_BYTES,
+)
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.wire.fields import Cap, exactly, malformed
 from p2pnode.protocols.wire.identity import PeerId
@@ -15,8 +21,10 @@ MODEL_BYTES = 16
 LOG_TAG_BYTES = 6
 LISTED_LOGS_MAX = 64
 WAIT_MS_MAX = 120_000  # For one exchange. The first includes a forward pass over 4,096 samples.
-PIECE_BYTES = 128 << 10
+PIECE_BYTES = 32 << 10  # A piece must fit in a control frame, and a payload in their queue.
 PAYLOAD_BYTES_MAX = LAYER_BYTES_MAX + (1 << 17)  # With the names, or the sums of each class.
+WINDOW_BYTES = 32 * PIECE_BYTES  # For one `ResultWanted`. Other messages wait behind it.
+Offset = Annotated[int, Cap(PAYLOAD_BYTES_MAX + 4 * ATTACHED_VALUES_MAX)]
 
 Id = Annotated[bytes, exactly(ID_BYTES)]
 ModelId = Annotated[bytes, exactly(MODEL_BYTES)]
@@ -96,7 +104,7 @@ class FitPiece(Message):
     id: Id
     kind: Payload
     exchange: Annotated[int, Cap(EXCHANGES_MAX - 1)]
-    offset: Annotated[int, Cap(PAYLOAD_BYTES_MAX)]
+    offset: Offset
     data: Annotated[bytes, Cap(PIECE_BYTES)] = field(repr=False)
 
 
@@ -118,9 +126,10 @@ class ResultNotice(Message):
 
 @message(43)
 class ResultWanted(Message):
-    """Asks for the result of a `ResultNotice`."""
+    """Asks for one window of the result of a `ResultNotice`."""
 
     id: Id
+    offset: Offset
 
 
 RefitMessage = FitPoll | FitLeft | FitPiece | ResultNotice | ResultWanted
@@ -138,17 +147,18 @@ def send_payload(
 class Assembler:
     """Joins the pieces of each peer's payload. Only awaited pieces may be passed to it."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: int = PAYLOAD_BYTES_MAX) -> None:
+        self._bytes_max = bytes_max
         self._buffers: dict[PeerId, bytearray] = {}
 
     def add(self, peer: PeerId, piece: FitPiece) -> bytes | None:
         """Return the payload if this was its last piece.
 
         Raises:
-            RemoteError: The piece doesn't continue the earlier ones.
+            RemoteError: The piece doesn't continue the earlier ones, or the payload is too large.
         """
         buffer = self._buffers.pop(peer, bytearray())
-        if piece.offset != len(buffer):
+        if piece.offset != len(buffer) or piece.offset > self._bytes_max:
             raise malformed("piece of a refit that is out of order")
         buffer += piece.data
         if len(piece.data) < PIECE_BYTES:

@@ -5,10 +5,13 @@ which fetch it if it ranks above their own. A result with a layer ranks above an
 
 A member that has ended the run keeps its result, or its lack of one. The others then take that,
 whatever its rank.
+
+A large kept model is an *attachment*, of which the result has only the hash. Members exchange such
+a result only at the end of the run, and don't save the attachment, which their trainers have.
 """
 
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import Self
 
@@ -20,6 +23,9 @@ from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.refit.messages import (
     ID_BYTES,
+    PAYLOAD_BYTES_MAX,
+    PIECE_BYTES,
+    WINDOW_BYTES,
     Assembler,
     FitPiece,
     ModelId,
@@ -34,6 +40,7 @@ from p2pnode.protocols.wire.signatures import bad_signature
 
 RESULT_CONTEXT = b"p2pnode/1 refit\x00"
 NOTICE_DELAY_S = 0.5  # By then, the refit's own tree has delivered the result.
+LENGTH_BYTES = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +64,7 @@ class Result:
     body: ResultBody
     id: bytes
     data: bytes = field(repr=False)
+    attachment: bytes = field(default=b"", repr=False)
 
     @classmethod
     def sign(cls, body: ResultBody, context: ModeContext) -> Self:
@@ -79,6 +87,26 @@ class Result:
             raise bad_signature("result of a refit with a wrong signature")
         return cls(body=body, id=sha256(packed).digest()[:ID_BYTES], data=data)
 
+    @classmethod
+    def receive(cls, payload: bytes, context: ModeContext) -> Self:
+        """Return the result that `read` has given, or raise `RemoteError`."""
+        end = LENGTH_BYTES + int.from_bytes(payload[:LENGTH_BYTES])
+        result = cls.verify(payload[LENGTH_BYTES:end], context)
+        layer = result.body.layer
+        attachment = payload[end:]
+        if (attachment or layer.is_attached) and not layer.names(attachment):
+            raise malformed("result of a refit with a wrong attachment")
+        if len(attachment) % 4 or not np.isfinite(np.frombuffer(attachment, "<f4")).all():
+            raise malformed("kept model that is not finite")
+        return replace(result, attachment=attachment)
+
+    def read(self, offset: int, size: int) -> bytes:
+        """Return a part of what a peer fetches: the length of `data`, `data` and the attachment."""
+        head = len(self.data).to_bytes(LENGTH_BYTES) + self.data
+        part = head[offset : offset + size]
+        start = max(0, offset - len(head))
+        return part + self.attachment[start : start + size - len(part)]
+
     @property
     def has_layer(self) -> bool:
         """False if the trained layer stays."""
@@ -92,13 +120,32 @@ class Result:
 
 @dataclass(slots=True)
 class _Peer:
-    """What has passed over one link. `asked` is awaited, and `served` was last sent."""
+    """What has passed over one link.
+
+    Attributes:
+        asked: The id of the result that is being fetched.
+        fetched: How many bytes of that have arrived, as of the last whole window.
+        is_paused: True between two windows.
+        served: The last request that was answered.
+    """
 
     received: ResultNotice | None = None
     stated: ResultNotice | None = None
     asked: bytes = b""
+    fetched: int = 0
+    is_paused: bool = False
     refused: bytes = b""
-    served: bytes = b""
+    served: ResultWanted | None = None
+
+    @property
+    def priority(self) -> tuple[bool, bool, int, bytes]:
+        """Among the results that peers offer."""
+        notice = self.received
+        return (False, False, 0, b"") if notice is None else (notice.is_final, *_rank(notice))
+
+
+def _rank(notice: ResultNotice) -> tuple[bool, int, bytes]:
+    return notice.has_layer, notice.number, notice.id
 
 
 class Results:
@@ -116,7 +163,7 @@ class Results:
         self._context = context
         self._model = b""
         self._peers: dict[PeerId, _Peer] = {}
-        self._pieces = Assembler()
+        self._pieces = Assembler(PAYLOAD_BYTES_MAX + 4 * context.model.parameters)
         self._final: Result | None = None  # With which a peer has ended the run.
         self.notices_at = context.now
         if saved := context.saved.refit:
@@ -147,6 +194,11 @@ class Results:
             self.latest = result
             self.notices_at = now + NOTICE_DELAY_S
 
+    def attach(self, attachment: bytes) -> None:
+        """Take the attachment that the trainer has returned after a restart."""
+        if self.latest is not None and self.latest.body.layer.names(attachment):
+            self.latest = replace(self.latest, attachment=attachment)
+
     def clear(self) -> None:
         """Drop the result, because its model is gone."""
         self.latest = None
@@ -171,18 +223,24 @@ class Results:
         state.received = notice
 
     def on_wanted(self, peer: PeerId, wanted: ResultWanted, turn: Turn) -> None:
-        """Send the result, or an empty payload if it is gone or was sent already."""
+        """Send a window of the result, or an empty payload if that is gone or was sent already."""
         state = self._peer(peer)
         latest = self.latest
-        data = b""
-        if latest is not None and latest.id == wanted.id != state.served:
-            state.served = latest.id
-            data = latest.data
-        send_payload(peer, data, turn, id=wanted.id, kind=Payload.RESULT)
+        last = state.served
+        sent = last.offset + WINDOW_BYTES if last is not None and last.id == wanted.id else 0
+        if latest is None or latest.id != wanted.id or wanted.offset < sent:
+            send_payload(peer, b"", turn, id=wanted.id, kind=Payload.RESULT)
+            return
+        state.served = wanted
+        window = latest.read(wanted.offset, WINDOW_BYTES)
+        for start in range(0, min(WINDOW_BYTES, len(window) + 1), PIECE_BYTES):
+            data = window[start : start + PIECE_BYTES]
+            turn.send(peer, FitPiece(wanted.id, Payload.RESULT, 0, wanted.offset + start, data))
 
     def awaits(self, peer: PeerId, piece: FitPiece) -> bool:
         """Return True if this member has asked for the piece."""
-        return piece.kind is Payload.RESULT and self._peer(peer).asked == piece.id
+        state = self._peer(peer)
+        return piece.kind is Payload.RESULT and state.asked == piece.id and not state.is_paused
 
     def on_piece(self, peer: PeerId, piece: FitPiece, now: float) -> None:
         """Process an awaited piece.
@@ -190,14 +248,19 @@ class Results:
         Raises:
             RemoteError: The result is malformed or forged.
         """
-        if (data := self._pieces.add(peer, piece)) is None:
-            return
         state = self._peer(peer)
-        state.asked = b""
+        if not (piece.offset or piece.data):
+            self._pieces.forget(peer)  # The result is gone, perhaps after its first windows.
+        if (data := self._pieces.add(peer, piece)) is None:
+            if piece.offset + PIECE_BYTES == state.fetched + WINDOW_BYTES:
+                state.fetched += WINDOW_BYTES
+                state.is_paused = True
+            return
+        self._end_fetch(peer)
         state.refused = piece.id  # Unless it is taken, it is not asked for again.
         if not data:
             return
-        result = Result.verify(data, self._context)
+        result = Result.receive(data, self._context)
         notice = state.received
         if notice is not None and notice.is_final and notice.id == result.id:
             self._final = result  # It is sent only once, but this member's model may yet change.
@@ -208,10 +271,15 @@ class Results:
         self.is_final |= self._context.model.pace.is_frozen
         if self.latest is None and not self._peers:
             return
-        for peer, state in self._peers.items():
+        by_priority = sorted(
+            self._peers.items(), key=lambda pair: (pair[1].priority, pair[1].fetched), reverse=True
+        )
+        for peer, state in by_priority:
             if state.received is not None and not self.is_final:
                 self._follow(peer, state, state.received, turn)
         if turn.now < self.notices_at and not self.is_final:
+            return
+        if self._is_withheld:
             return
         notice = self._notice()
         for peer in self._context.active:
@@ -219,11 +287,23 @@ class Results:
             is_needed = notice.id or (notice.is_final and state.received is not None)
             if is_needed and notice != state.stated:
                 state.stated = notice
-                state.served = b""
+                state.served = None
                 turn.send(peer, notice)
 
+    @property
+    def _is_withheld(self) -> bool:
+        """Until the end, each member serves its own large model."""
+        if (current := self.current) is None or not current.body.layer.is_attached:
+            return False
+        has_ended = self.is_final or self._context.model.pace.have_all_stopped
+        return not (has_ended and current.attachment)
+
     def _follow(self, peer: PeerId, state: _Peer, notice: ResultNotice, turn: Turn) -> None:
-        if notice.model != self._model or state.asked:
+        if state.asked and not state.is_paused:
+            return
+        if state.asked != notice.id:
+            self._end_fetch(peer)
+        if notice.model != self._model:
             return
         current = self.current
         known = {each.id: each for each in (current, self._final) if each is not None}
@@ -232,11 +312,25 @@ class Results:
             self.latest = known.get(notice.id)
             self.is_final = True
             return
-        rank = (notice.has_layer, notice.number, notice.id)
-        is_better = current is None or rank > current.rank or ends_run
-        if is_better and len(notice.id) == ID_BYTES and notice.id != state.refused:
-            state.asked = notice.id
-            turn.send(peer, ResultWanted(notice.id))
+        is_better = current is None or _rank(notice) > current.rank or ends_run
+        if not is_better or len(notice.id) != ID_BYTES or notice.id == state.refused:
+            return
+        if state.is_paused and self._is_fetching(state.priority):
+            return  # A large result comes from one peer, as long as that stays.
+        state.asked = notice.id
+        state.is_paused = False
+        turn.send(peer, ResultWanted(notice.id, state.fetched))
+
+    def _is_fetching(self, priority_min: tuple[bool, bool, int, bytes]) -> bool:
+        running = (each for each in self._peers.values() if each.asked and not each.is_paused)
+        return any(each.priority >= priority_min for each in running)
+
+    def _end_fetch(self, peer: PeerId) -> None:
+        state = self._peer(peer)
+        state.asked = b""
+        state.fetched = 0
+        state.is_paused = False
+        self._pieces.forget(peer)
 
     def _notice(self) -> ResultNotice:
         current = self.current

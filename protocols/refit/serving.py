@@ -107,6 +107,7 @@ class Serving:
             is_checked=is_checked,
             outcome=None if result is None else result.body.report.outcome,
             releases_absent=self._releases_absent,
+            attachment=b"" if result is None else result.attachment,
         )
         self._served = self._result_id
         self._untold = None
@@ -119,3 +120,4 @@ class Serving:
         self._is_job_running = False
         self.prefers_kept = result.prefers_kept
         self.is_refused = result.is_refused
+        self._results.attach(result.attachment)

@@ -12,7 +12,7 @@ from p2pnode.protocols.wire.fields import PENALTY_MALFORMED, malformed
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import MESSAGES, Bye, Hello, Message
 
-VERSION = 8  # tests/project/test_versions.py fails if the format changes without it.
+VERSION = 9  # tests/project/test_versions.py fails if the format changes without it.
 HEADER_BYTES = 2
 
 

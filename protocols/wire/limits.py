@@ -25,6 +25,9 @@ SERVE_CHUNKS_MAX = 64  # Chunks per request: 16 MiB.
 # Past local models that are always served, since requests may be late.
 OWN_MODELS_KEPT = 3
 
+# For a message that `MAY_BE_LARGE`, such as two batches of a large model.
+LARGE_FRAME_BYTES_MAX = 128 * 1024
+
 
 @dataclass(frozen=True, slots=True)
 class Limits:

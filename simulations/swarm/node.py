@@ -46,7 +46,7 @@ from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.limits import Limits
+from p2pnode.protocols.wire.limits import LARGE_FRAME_BYTES_MAX, Limits
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.protocols.wire.messages import Gone
 from p2pnode.simulations.environment.blobs import BlobCache, PartialBlob, SimulatedBlob
@@ -205,6 +205,7 @@ class SimulatedNode:
         environment = self._environment
         match effect:
             case Send(peer, data):
+                assert len(data) <= LARGE_FRAME_BYTES_MAX, "a real transport refuses this frame"
                 environment.network.send(self, peer, data)
             case Discard(digest):
                 self.blobs.pop(digest, None)

@@ -458,7 +458,7 @@ def _refit() -> dict[str, Message]:
         "fit sums": FitPiece(fit, Payload.SUMS, 1, 0, Sums(values, values).pack()),
         "fit result": FitPiece(fit, Payload.RESULT, 0, 0, result),
         "result notice": ResultNotice(model, True, 7, fit, False),
-        "result wanted": ResultWanted(fit),
+        "result wanted": ResultWanted(fit, 1 << 20),
     }
 
 

@@ -17,6 +17,7 @@ FINGERPRINTS = {
     6: "edb3ad29887dc5c7",
     7: "b9a1caf0fa6b45ea",
     8: "aebbab63fdc510ca",
+    9: "9dd3f22a108be23b",
 }
 
 # Other tests compare these files with the code.

@@ -14,7 +14,7 @@ immature, or the data have changed.
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha256
 
 import numpy as np
@@ -27,7 +27,7 @@ from p2pnode.learning.scoring.guard import SEVERE_REGRESSION
 from p2pnode.learning.scoring.scorer import Scorer, regression
 from p2pnode.learning.sparse.live_model import LiveModel
 from p2pnode.learning.sparse.vote import CROWD_MEMBERS_MIN
-from p2pnode.protocols.api.refit import LAYER_VALUES_MAX
+from p2pnode.protocols.api.refit import ATTACHED_VALUES_MAX, LAYER_VALUES_MAX
 from p2pnode.protocols.encoding.streamed import Source, StreamedModel
 from p2pnode.protocols.encoding.tensors import Model
 
@@ -98,14 +98,14 @@ class Keeper:
         self._preferred_rounds = 0  # From now on.
 
     @property
-    def is_small(self) -> bool:
-        """True if the result of a refit has room for the whole model."""
-        return self._model.code.parameters <= LAYER_VALUES_MAX
+    def can_send(self) -> bool:
+        """True if the whole model can travel with the result of a refit."""
+        return self._model.code.parameters <= ATTACHED_VALUES_MAX
 
     @property
     def may_keep(self) -> bool:
         """False if local layers would outgrow a kept model, or a planned run can't end with it."""
-        return not self._host.has_local_layers and (self.is_small or not self._is_planned())
+        return not self._host.has_local_layers and (self.can_send or not self._is_planned())
 
     @property
     def may_compare(self) -> bool:
@@ -168,6 +168,13 @@ class Keeper:
             steps=self._host.steps,
             is_from_refit=is_from_refit,
         )
+
+    def adopt(self, copy: Model) -> None:
+        """Take the large model on which the members have agreed, so that checkpoints hold it."""
+        if self._kept is None:
+            self.keep(copy, is_from_refit=False)
+        else:
+            self._kept = replace(self._kept, weights=copy, statistics=self._statistics)
 
     def prefer(self) -> None:
         """Record that a refit has found the kept model to be better."""
@@ -254,7 +261,8 @@ class Keeper:
         if (census := self.census) is not None:
             state["census"] = [census.weights.tolist(), census.members, census.has_drift]
         kept = None if self.weights is None else self._kept
-        if kept is not None and (is_served or (self.is_small and self._usual_members)):
+        is_cheap = self._model.code.parameters <= LAYER_VALUES_MAX and self._usual_members > 0
+        if kept is not None and (is_served or is_cheap or self._preferred_rounds):
             rounds = self._preferred_rounds or int(is_served and self._usual_members > 0)
             state["model"] = [kept.statistics, kept.steps, kept.is_from_refit, rounds]
             if not is_served:

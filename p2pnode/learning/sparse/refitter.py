@@ -36,6 +36,7 @@ from p2pnode.protocols.api.jobs import (
 from p2pnode.protocols.api.refit import (
     AVERAGES,
     COMPARISON,
+    LAYER_BYTES_MAX,
     FittedLayer,
     ModelCut,
     RefitObstacle,
@@ -145,6 +146,8 @@ class SparseRefitter(Refitter):
         keeper = self._keeper
         serves_kept = self._is_fitted and self.weights is keeper.weights
         self._fitted = None
+        restored = b"" if job.attachment else self._restore_attachment(job.layer)
+        job = replace(job, attachment=job.attachment or restored)
         if job.releases_absent:
             keeper.release()
         is_earlier = job.outcome is RefitOutcome.EARLIER_IS_BETTER
@@ -168,7 +171,17 @@ class SparseRefitter(Refitter):
             keeper.prefer_briefly()  # The rounds show the absence only later.
         elif self._has_lost(job.outcome, work):
             keeper.demote()
-        return LayerUsed(is_refused=self._fitted is None, prefers_kept=keeper.preferred is not None)
+        return LayerUsed(
+            is_refused=self._fitted is None,
+            prefers_kept=keeper.preferred is not None,
+            attachment=restored,
+        )
+
+    def _restore_attachment(self, layer: FittedLayer) -> bytes:
+        if not layer.is_attached or (kept := self._keeper.weights) is None:
+            return b""
+        values = pack_whole_model(kept, self._model.shapes).values
+        return values if layer.names(values) else b""
 
     def _has_lost(self, outcome: RefitOutcome | None, work: Work | None) -> bool:
         """Return True if a result without a model shows that the kept one is no longer better."""
@@ -181,12 +194,20 @@ class SparseRefitter(Refitter):
 
     def _serve(self, job: UseLayer, trained: Snapshot) -> None:
         layer, averages = self._host.averages.take_from(job.layer)
-        if not (tensors := unpack_layer(layer, self._model.shapes) | averages):
+        if layer.is_attached:
+            layer = replace(layer, bias="", values=job.attachment)
+        parameters = unpack_layer(layer, self._model.shapes)
+        if not (tensors := parameters | averages):
             return
-        on_device = {name: value.to(self._model.device) for name, value in tensors.items()}
-        weights = StreamedModel(sources_of(trained.weights) | on_device)
+        if not job.layer.is_attached:
+            tensors = {name: value.to(self._model.device) for name, value in tensors.items()}
+        weights = StreamedModel(sources_of(trained.weights) | tensors)
         if job.is_checked and self._is_far_worse(weights, trained.weights):
             return
+        if job.layer.is_attached and parameters:
+            kept = self._host.stash(parameters)
+            self._keeper.adopt(kept)
+            weights = StreamedModel(sources_of(kept) | averages)
         fitted = Snapshot(weights, trained.version, trained.statistics)
         if job.outcome is RefitOutcome.KEPT:
             self._keep(fitted)
@@ -343,10 +364,13 @@ class SparseRefitter(Refitter):
         return LayerSolved(report=RefitReport(RefitOutcome.UNCOMPARED), layer=layer)
 
     def _pack_kept_model(self) -> LayerSolved:
-        if (kept := self._keeper.preferred) is None or not self._keeper.is_small:
+        if (kept := self._keeper.preferred) is None or not self._keeper.can_send:
             return LayerSolved()
         report = RefitReport(RefitOutcome.EARLIER_IS_BETTER)
         layer = pack_whole_model(kept, self._model.shapes)
+        attachment = layer.values if len(layer.values) > LAYER_BYTES_MAX else b""
+        if attachment:
+            layer = FittedLayer.naming(attachment)
         if averages := self._host.averages.read(kept):
             layer = self._host.averages.add_to(layer, averages)
-        return LayerSolved(report=report, layer=layer)
+        return LayerSolved(report=report, layer=layer, attachment=attachment)

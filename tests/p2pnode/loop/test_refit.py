@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import p2pnode
 from p2pnode import ConfigError
 from p2pnode.learning.refit.refitter import Refitter
-from p2pnode.protocols.api.refit import RefitObstacle, RefitOutcome
+from p2pnode.protocols.api.refit import LAYER_VALUES_MAX, RefitObstacle, RefitOutcome
 from p2pnode.status.refit import describe_refit
 from p2pnode.tasks.digits import digits
 from tests.virtual.lab import current, run_lab
@@ -216,12 +216,18 @@ def with_norm():
     return nn.Sequential(nn.Linear(64, 48), nn.BatchNorm1d(48), nn.ReLU(), nn.Linear(48, 10))
 
 
+def wide_model():
+    """Its last layer, and the sums for that, need several frames."""
+    return nn.Sequential(nn.Linear(64, 4096), nn.ReLU(), nn.Linear(4096, 10))
+
+
 def with_autocast(model, images, labels):
     with torch.autocast("cpu", torch.bfloat16):
         return plain_loss(model, images, labels)
 
 
 FORMS = {
+    "wide": Script(model=wide_model),
     "smoothing": Script(loss=lambda model, x, y: cross_entropy(model(x), y, label_smoothing=0.1)),
     "class weights": Script(
         loss=lambda model, x, y: cross_entropy(model(x), y, torch.linspace(1, 2, 10))
@@ -342,6 +348,36 @@ def test_the_others_end_with_one_model_if_the_leader_dies(tmp_path, monkeypatch,
     endings = script.run(tmp_path, kill_leader)
     assert len(endings) == 3
     assert len({contents(ending.model) for ending in endings}) == 1
+
+
+def large_model():
+    """Too large for the signed part of a result. The unused values cost the steps no time."""
+    model = plain_model()
+    model.unused = nn.Parameter(torch.randn(LAYER_VALUES_MAX))
+    return model
+
+
+def test_a_large_model_keeps_an_absent_members_classes_in_all_its_files(
+    tmp_path,
+):
+    script = Script(model=large_model, members=3, groups=3, epochs=8, rate=0.04)
+    script = replace(script, arguments={"min_members": 2, "patience_s": 3})
+    first = []
+
+    async def kill_one_and_start_all_again(lab):
+        await lab.until(lambda: len(script.ended_epochs) >= 3 * 5)
+        lab.machines[2].kill()
+        await lab.finish()
+        first.extend(machine.latest.result for machine in lab.machines[:2])
+        for machine in lab.machines[:2]:
+            machine.start()
+
+    again = script.run(tmp_path, kill_one_and_start_all_again)
+    exported = large_model()
+    again[1].run.export(tmp_path / "out.safetensors")
+    exported.load_state_dict(load_file(tmp_path / "out.safetensors"))
+    assert_one_good_model([exported, *(each.model for each in first + again)])
+    assert accuracy(first[0].copies[-2]) > GOOD_ACCURACY
 
 
 @pytest.mark.parametrize("uses_epochs", [True, False], ids=["epochs", "plain"])

@@ -137,7 +137,7 @@ def test_a_member_whose_links_break_during_a_refit_soon_leads_another():
 
 
 def test_the_others_samples_stand_in_for_an_absent_members_classes(monkeypatch):
-    monkeypatch.setattr(Keeper, "may_keep", False)  # As for a large model in a planned run.
+    monkeypatch.setattr(Keeper, "may_keep", False)  # As for a huge model in a planned run.
     swarm = fitted_swarm(foreign=0.15)
     before = worst(swarm)
     first = served(swarm[0])
