@@ -239,6 +239,7 @@ class Lab:
             "p2pnode.node.startup.assembly.control_server": lambda *arguments: nullcontext(),
             "p2pnode.node.persistence.disk_writer.ThreadPoolExecutor": scheduling.InlineExecutor,
             "p2pnode.node.startup.assembly.start_transport": self._start_transport,
+            "p2pnode.node.suspension._clock": self.loop.time,
             "logging.root.handlers": [_ErrorLog(self.errors)],
         }
 
