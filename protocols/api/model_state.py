@@ -130,6 +130,7 @@ class ModelState:
         has_published: True if that ledger had entries of this node when it started.
         copy_s: The time in which this node can send one copy of an update, or 0 if unknown.
         is_refit: True if the members' data differ, and the latest refit has improved the model.
+        sends_final_model: True while a peer fetches a large kept model, so the node must stay.
         keeps_links: True during a refit, which loses a whole subtree with each link that changes.
         routes: The forwarder of its updates for each peer that has one; see `planned.routes`.
         satisfied: The peers that have stated that they need no training; see `resting`.
@@ -149,6 +150,7 @@ class ModelState:
     is_apart: bool = False
     # `LedgerMode` or `FinalRefitMode`
     keeps_links: bool = False
+    sends_final_model: bool = False
     # `FinalRefitMode`
     refit_digest: bytes | None = None
     # `LedgerMode`

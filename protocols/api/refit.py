@@ -13,8 +13,7 @@ LAYER_FEATURES_MAX = 1 << 14
 LAYER_CLASSES_MAX = 1 << 12
 LAYER_BYTES_MAX = 4 * LAYER_VALUES_MAX
 WHOLE_MODEL = "*"  # In place of a name: the values are those of all shared parameters.
-# A model above `LAYER_VALUES_MAX` is attached to its result. This many fit in a trainer's message.
-ATTACHED_VALUES_MAX = 120 << 20
+ATTACHED_VALUES_MAX = 120 << 20  # Of a kept model. It must fit in one message of the trainer.
 ATTACHED = "#"  # In place of the bias: the values are the attachment's SHA-256, in hexadecimal.
 WITH_AVERAGES = "+"  # Before a name, if the values end with pooled averages.
 LAYER_ID_BYTES = 8
@@ -76,7 +75,7 @@ class FittedLayer:
     Attributes:
         weight: The name of its matrix, `WHOLE_MODEL`, or empty if there is no layer.
         bias: The name of its bias, `ATTACHED`, or empty if the bias is not trained.
-        values: The matrix and then the bias, as little-endian 32-bit floats.
+        values: The matrix and then the bias, as little-endian 32-bit floats, or else a hash.
     """
 
     weight: Annotated[str, Cap(TENSOR_NAME_BYTES_MAX)] = ""

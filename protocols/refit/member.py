@@ -11,7 +11,7 @@ or not worth its cost.
 
 A member that can't send sums still passes messages on, and uses the result. At the end of a run,
 the members agree on the layer together with the ledger. A member that prefers the model that it has
-kept then signs all of that as a result, so that all get the same.
+kept then signs that model as a result, so that all get the same.
 """
 
 import math
@@ -56,7 +56,8 @@ from p2pnode.protocols.refit.messages import (
     ResultWanted,
 )
 from p2pnode.protocols.refit.occasions import Occasions, Rounds
-from p2pnode.protocols.refit.results import Result, ResultBody, Results
+from p2pnode.protocols.refit.result import Result, ResultBody
+from p2pnode.protocols.refit.results import Results
 from p2pnode.protocols.refit.serving import Serving
 from p2pnode.protocols.refit.subject import Subject
 from p2pnode.protocols.refit.sums import Sums
@@ -372,7 +373,7 @@ class Refit:
     @property
     def deadline(self) -> float:
         """The time at which `advance` or `take_job` next has work to do."""
-        times = [self.results.notices_at, self._copy_outdated_at]
+        times = [self.results.notices_at, self.results.sends_until, self._copy_outdated_at]
         if (fit := self._tree.fit) is not None:
             if fit.ends_at <= self._now:
                 return self._now
@@ -399,8 +400,21 @@ class Refit:
 
     @property
     def is_under_way(self) -> bool:
-        """True while this member takes part in a refit."""
-        return self._tree.fit is not None
+        """True while this member takes part in a refit, or may have to transfer a large model."""
+        current = self.results.current
+        has_attachment = current is not None and current.body.layer.is_attached
+        is_transferring = (has_attachment and not self.results.is_final) or self._is_fetching
+        return self._tree.fit is not None or is_transferring
+
+    @property
+    def is_sending(self) -> bool:
+        """True while a peer fetches a large model from this member."""
+        return self._now < self.results.sends_until
+
+    @property
+    def _is_fetching(self) -> bool:
+        current = self.results.current
+        return self.results.fetched_bytes > 0 or (current is not None and current.lacks_attachment)
 
     @property
     def repairs_drift(self) -> bool:
@@ -436,8 +450,12 @@ class Refit:
     @property
     def _owes_kept_model(self) -> bool:
         """True if all members must have one model now, and this one's kept model may be that."""
+        return self._due_at < math.inf and self._would_offer_kept_model
+
+    @property
+    def _would_offer_kept_model(self) -> bool:
         pace = self._rounds.pace
-        if not (self.serving.prefers_kept and pace.has_end and self._due_at < math.inf):
+        if not (self.serving.prefers_kept and pace.has_end):
             return False
         if self._obstacle is RefitObstacle.UNTRAINED:
             return False  # Without rounds, it can't know whether members are still missing.
@@ -458,9 +476,14 @@ class Refit:
 
     def end_digest(self) -> bytes:
         """Return the digest of the ledger with its layer, or nothing while that may change."""
-        if self._rounds.pace.has_end and (self._lacks_result or self._is_busy):
+        is_open = self._lacks_result or self._is_busy or self._would_offer_kept_model
+        if self._rounds.pace.has_end and is_open:
             return b""
         digest = self._subject.digest
+        if self._is_fetching and not self._rounds.pace.is_frozen:
+            # No other member has this digest, and each change of it renews their patience.
+            progress = self._context.identity.peer + self.results.fetched_bytes.to_bytes(8)
+            return sha256(digest + progress).digest()[: len(digest)]
         if (current := self.results.current) is None or not current.has_layer:
             return digest
         return sha256(digest + current.id).digest()[: len(digest)]

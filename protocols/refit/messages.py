@@ -11,9 +11,7 @@ from p2pnode.protocols.api.refit import (
     LAYER_BYTES_MAX,
     LAYER_ID_BYTES,
 )
-from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.wire.fields import Cap, exactly, malformed
-from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.fields import Cap, exactly
 from p2pnode.protocols.wire.messages import Message, message
 
 ID_BYTES = 8
@@ -21,7 +19,7 @@ MODEL_BYTES = 16
 LOG_TAG_BYTES = 6
 LISTED_LOGS_MAX = 64
 WAIT_MS_MAX = 120_000  # For one exchange. The first includes a forward pass over 4,096 samples.
-PIECE_BYTES = 32 << 10  # A piece must fit in a control frame, and a payload in their queue.
+PIECE_BYTES = 32 << 10  # Within a control frame. The pieces of a payload fit in a link's queue.
 PAYLOAD_BYTES_MAX = LAYER_BYTES_MAX + (1 << 17)  # With the names, or the sums of each class.
 WINDOW_BYTES = 32 * PIECE_BYTES  # For one `ResultWanted`. Other messages wait behind it.
 Offset = Annotated[int, Cap(PAYLOAD_BYTES_MAX + 4 * ATTACHED_VALUES_MAX)]
@@ -87,7 +85,7 @@ class Payload(IntEnum):
 
     QUESTION = 0  # The change of the layer at which the next sums are wanted.
     SUMS = 1  # Empty if no member of the subtree has any.
-    RESULT = 2
+    RESULT = 2  # In a refit, `Result.data`. In answer to a `ResultWanted`, a `Result.window`.
 
 
 @message(41)
@@ -123,6 +121,16 @@ class ResultNotice(Message):
     id: Annotated[bytes, Cap(ID_BYTES)]
     is_final: bool
 
+    @property
+    def rank(self) -> tuple[bool, int, bytes]:
+        """See `Result.rank`."""
+        return self.has_layer, self.number, self.id
+
+    @property
+    def priority(self) -> tuple[bool, bool, int, bytes]:
+        """Of several results that peers offer, the highest is fetched first."""
+        return self.is_final, *self.rank
+
 
 @message(43)
 class ResultWanted(Message):
@@ -133,39 +141,3 @@ class ResultWanted(Message):
 
 
 RefitMessage = FitPoll | FitLeft | FitPiece | ResultNotice | ResultWanted
-
-
-def send_payload(
-    peer: PeerId, payload: bytes, turn: Turn, *, id: bytes, kind: Payload, exchange: int = 0
-) -> None:
-    """Send a payload in pieces."""
-    for offset in range(0, len(payload) + 1, PIECE_BYTES):
-        data = payload[offset : offset + PIECE_BYTES]
-        turn.send(peer, FitPiece(id, kind, exchange, offset, data))
-
-
-class Assembler:
-    """Joins the pieces of each peer's payload. Only awaited pieces may be passed to it."""
-
-    def __init__(self, bytes_max: int = PAYLOAD_BYTES_MAX) -> None:
-        self._bytes_max = bytes_max
-        self._buffers: dict[PeerId, bytearray] = {}
-
-    def add(self, peer: PeerId, piece: FitPiece) -> bytes | None:
-        """Return the payload if this was its last piece.
-
-        Raises:
-            RemoteError: The piece doesn't continue the earlier ones, or the payload is too large.
-        """
-        buffer = self._buffers.pop(peer, bytearray())
-        if piece.offset != len(buffer) or piece.offset > self._bytes_max:
-            raise malformed("piece of a refit that is out of order")
-        buffer += piece.data
-        if len(piece.data) < PIECE_BYTES:
-            return bytes(buffer)
-        self._buffers[peer] = buffer
-        return None
-
-    def forget(self, peer: PeerId) -> None:
-        """Drop a peer's incomplete payload."""
-        self._buffers.pop(peer, None)

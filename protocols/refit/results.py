@@ -6,116 +6,31 @@ which fetch it if it ranks above their own. A result with a layer ranks above an
 A member that has ended the run keeps its result, or its lack of one. The others then take that,
 whatever its rank.
 
-A large kept model is an *attachment*, of which the result has only the hash. Members exchange such
-a result only at the end of the run, and don't save the attachment, which their trainers have.
+Members exchange a result with an attachment only at the end of the run.
 """
 
+import math
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
-from hashlib import sha256
-from typing import Self
+from dataclasses import dataclass, replace
 
-import numpy as np
-
-from p2pnode.protocols.api.refit import FittedLayer, RefitReport
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.refit.messages import (
     ID_BYTES,
     PAYLOAD_BYTES_MAX,
-    PIECE_BYTES,
     WINDOW_BYTES,
-    Assembler,
     FitPiece,
-    ModelId,
     Payload,
     ResultNotice,
     ResultWanted,
-    send_payload,
 )
-from p2pnode.protocols.wire.fields import RecordDecoder, malformed, pack
-from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, PeerId
-from p2pnode.protocols.wire.signatures import bad_signature
+from p2pnode.protocols.refit.pieces import Fetch, send_window
+from p2pnode.protocols.refit.result import Result
+from p2pnode.protocols.wire.identity import PeerId
 
-RESULT_CONTEXT = b"p2pnode/1 refit\x00"
 NOTICE_DELAY_S = 0.5  # By then, the refit's own tree has delivered the result.
-LENGTH_BYTES = 4
-
-
-@dataclass(frozen=True, slots=True)
-class ResultBody:
-    """What a leader signs. `number` and `model` are those of its poll."""
-
-    author: PeerId
-    number: int
-    model: ModelId
-    report: RefitReport
-    layer: FittedLayer
-
-
-_DECODER = RecordDecoder(ResultBody)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Result:
-    """A valid result. `data` is its signature, followed by its body."""
-
-    body: ResultBody
-    id: bytes
-    data: bytes = field(repr=False)
-    attachment: bytes = field(default=b"", repr=False)
-
-    @classmethod
-    def sign(cls, body: ResultBody, context: ModeContext) -> Self:
-        """Return this member's own result."""
-        packed = pack(body)
-        signature = context.identity.sign(RESULT_CONTEXT + context.scope, packed)
-        return cls(body=body, id=sha256(packed).digest()[:ID_BYTES], data=signature + packed)
-
-    @classmethod
-    def verify(cls, data: bytes, context: ModeContext) -> Self:
-        """Return the result in `data`, or raise `RemoteError`."""
-        signature = data[:SIGNATURE_BYTES]
-        packed = data[SIGNATURE_BYTES:]
-        body = _DECODER.unpack(packed, context.limits)
-        values = body.layer.values
-        if len(values) % 4 or not np.isfinite(np.frombuffer(values, "<f4")).all():
-            raise malformed("fitted layer that is not finite")
-        scope = RESULT_CONTEXT + context.scope
-        if not context.identity.verify(body.author, scope, packed, signature):
-            raise bad_signature("result of a refit with a wrong signature")
-        return cls(body=body, id=sha256(packed).digest()[:ID_BYTES], data=data)
-
-    @classmethod
-    def receive(cls, payload: bytes, context: ModeContext) -> Self:
-        """Return the result that `read` has given, or raise `RemoteError`."""
-        end = LENGTH_BYTES + int.from_bytes(payload[:LENGTH_BYTES])
-        result = cls.verify(payload[LENGTH_BYTES:end], context)
-        layer = result.body.layer
-        attachment = payload[end:]
-        if (attachment or layer.is_attached) and not layer.names(attachment):
-            raise malformed("result of a refit with a wrong attachment")
-        if len(attachment) % 4 or not np.isfinite(np.frombuffer(attachment, "<f4")).all():
-            raise malformed("kept model that is not finite")
-        return replace(result, attachment=attachment)
-
-    def read(self, offset: int, size: int) -> bytes:
-        """Return a part of what a peer fetches: the length of `data`, `data` and the attachment."""
-        head = len(self.data).to_bytes(LENGTH_BYTES) + self.data
-        part = head[offset : offset + size]
-        start = max(0, offset - len(head))
-        return part + self.attachment[start : start + size - len(part)]
-
-    @property
-    def has_layer(self) -> bool:
-        """False if the trained layer stays."""
-        return bool(self.body.layer.weight)
-
-    @property
-    def rank(self) -> tuple[bool, int, bytes]:
-        """The higher of two results for one model counts."""
-        return self.has_layer, self.body.number, self.id
+WINDOW_S_MAX = 120.0  # Until a peer that fetches an attachment asks for more.
 
 
 @dataclass(slots=True)
@@ -123,29 +38,23 @@ class _Peer:
     """What has passed over one link.
 
     Attributes:
-        asked: The id of the result that is being fetched.
-        fetched: How many bytes of that have arrived, as of the last whole window.
-        is_paused: True between two windows.
         served: The last request that was answered.
+        fetches_until: Until when the peer counts as fetching an attachment.
     """
 
     received: ResultNotice | None = None
     stated: ResultNotice | None = None
-    asked: bytes = b""
-    fetched: int = 0
-    is_paused: bool = False
+    fetch: Fetch | None = None
     refused: bytes = b""
     served: ResultWanted | None = None
-
-    @property
-    def priority(self) -> tuple[bool, bool, int, bytes]:
-        """Among the results that peers offer."""
-        notice = self.received
-        return (False, False, 0, b"") if notice is None else (notice.is_final, *_rank(notice))
+    fetches_until: float = -math.inf
 
 
-def _rank(notice: ResultNotice) -> tuple[bool, int, bytes]:
-    return notice.has_layer, notice.number, notice.id
+def _fetch_order(pair: tuple[PeerId, _Peer]) -> tuple[tuple[object, ...], int]:
+    """The best result comes first, from the peer that has sent most of it."""
+    _, state = pair
+    priority = () if state.received is None else state.received.priority
+    return priority, len(state.fetch.buffer) if state.fetch else 0
 
 
 class Results:
@@ -163,7 +72,6 @@ class Results:
         self._context = context
         self._model = b""
         self._peers: dict[PeerId, _Peer] = {}
-        self._pieces = Assembler(PAYLOAD_BYTES_MAX + 4 * context.model.parameters)
         self._final: Result | None = None  # With which a peer has ended the run.
         self.notices_at = context.now
         if saved := context.saved.refit:
@@ -195,9 +103,10 @@ class Results:
             self.notices_at = now + NOTICE_DELAY_S
 
     def attach(self, attachment: bytes) -> None:
-        """Take the attachment that the trainer has returned after a restart."""
-        if self.latest is not None and self.latest.body.layer.names(attachment):
-            self.latest = replace(self.latest, attachment=attachment)
+        """Take the attachment that this member has lacked since a restart."""
+        latest = self.latest
+        if latest and latest.lacks_attachment and latest.body.layer.names(attachment):
+            self.latest = replace(latest, attachment=attachment)
 
     def clear(self) -> None:
         """Drop the result, because its model is gone."""
@@ -213,7 +122,6 @@ class Results:
     def on_peer_lost(self, peer: PeerId) -> None:
         """Forget a link."""
         self._peers.pop(peer, None)
-        self._pieces.forget(peer)
 
     def on_notice(self, peer: PeerId, notice: ResultNotice) -> None:
         """Record what a peer has. `advance` acts on it."""
@@ -221,6 +129,8 @@ class Results:
         if notice != state.received:
             state.refused = b""  # The result may have become final.
         state.received = notice
+        if self.latest is not None and self.latest.id == notice.id:
+            state.fetches_until = -math.inf
 
     def on_wanted(self, peer: PeerId, wanted: ResultWanted, turn: Turn) -> None:
         """Send a window of the result, or an empty payload if that is gone or was sent already."""
@@ -229,18 +139,18 @@ class Results:
         last = state.served
         sent = last.offset + WINDOW_BYTES if last is not None and last.id == wanted.id else 0
         if latest is None or latest.id != wanted.id or wanted.offset < sent:
-            send_payload(peer, b"", turn, id=wanted.id, kind=Payload.RESULT)
+            send_window(peer, b"", replace(wanted, offset=0), turn)
             return
         state.served = wanted
-        window = latest.read(wanted.offset, WINDOW_BYTES)
-        for start in range(0, min(WINDOW_BYTES, len(window) + 1), PIECE_BYTES):
-            data = window[start : start + PIECE_BYTES]
-            turn.send(peer, FitPiece(wanted.id, Payload.RESULT, 0, wanted.offset + start, data))
+        if latest.attachment:
+            state.fetches_until = turn.now + WINDOW_S_MAX
+        send_window(peer, latest.window(wanted.offset), wanted, turn)
 
     def awaits(self, peer: PeerId, piece: FitPiece) -> bool:
         """Return True if this member has asked for the piece."""
-        state = self._peer(peer)
-        return piece.kind is Payload.RESULT and state.asked == piece.id and not state.is_paused
+        fetch = self._peer(peer).fetch
+        is_asked = fetch is not None and fetch.notice.id == piece.id and not fetch.is_paused
+        return is_asked and piece.kind is Payload.RESULT
 
     def on_piece(self, peer: PeerId, piece: FitPiece, now: float) -> None:
         """Process an awaited piece.
@@ -249,34 +159,54 @@ class Results:
             RemoteError: The result is malformed or forged.
         """
         state = self._peer(peer)
-        if not (piece.offset or piece.data):
-            self._pieces.forget(peer)  # The result is gone, perhaps after its first windows.
-        if (data := self._pieces.add(peer, piece)) is None:
-            if piece.offset + PIECE_BYTES == state.fetched + WINDOW_BYTES:
-                state.fetched += WINDOW_BYTES
-                state.is_paused = True
+        fetch = state.fetch
+        assert fetch is not None, "the piece is awaited"
+        if (data := fetch.add(piece)) is not None:
+            result = Result.receive(data, self._context) if data else None
+        elif (result := self._complete_locally(fetch)) is None:
             return
-        self._end_fetch(peer)
+        state.fetch = None
         state.refused = piece.id  # Unless it is taken, it is not asked for again.
-        if not data:
+        if result is None:
             return
-        result = Result.receive(data, self._context)
+        self.attach(result.attachment)
         notice = state.received
         if notice is not None and notice.is_final and notice.id == result.id:
             self._final = result  # It is sent only once, but this member's model may yet change.
         self.offer(result, now)
+
+    def _complete_locally(self, fetch: Fetch) -> Result | None:
+        """Members have usually kept the same model, which then needs no transfer."""
+        if not fetch.is_paused or fetch.head is not None:
+            return None
+        head = fetch.head = Result.read_head(bytes(fetch.buffer), self._context)
+        own = self.latest.attachment if self.latest is not None else b""
+        return replace(head, attachment=own) if head and head.body.layer.names(own) else None
+
+    @property
+    def sends_until(self) -> float:
+        """Until when some peer counts as fetching this member's attachment."""
+        return max((each.fetches_until for each in self._peers.values()), default=-math.inf)
+
+    @property
+    def fetched_bytes(self) -> int:
+        """What the running transfers have brought, in whole windows."""
+        sizes = (len(each.buffer) for each in self._running_fetches)
+        return sum(size - size % WINDOW_BYTES for size in sizes)
+
+    @property
+    def _running_fetches(self) -> list[Fetch]:
+        fetches = (each.fetch for each in self._peers.values())
+        return [each for each in fetches if each is not None and not each.is_paused]
 
     def advance(self, turn: Turn) -> None:
         """Fetch a result that counts before this member's, and state its own."""
         self.is_final |= self._context.model.pace.is_frozen
         if self.latest is None and not self._peers:
             return
-        by_priority = sorted(
-            self._peers.items(), key=lambda pair: (pair[1].priority, pair[1].fetched), reverse=True
-        )
-        for peer, state in by_priority:
-            if state.received is not None and not self.is_final:
-                self._follow(peer, state, state.received, turn)
+        for peer, state in sorted(self._peers.items(), key=_fetch_order, reverse=True):
+            if state.received is not None:
+                self._follow(peer, state.received, turn)
         if turn.now < self.notices_at and not self.is_final:
             return
         if self._is_withheld:
@@ -292,45 +222,47 @@ class Results:
 
     @property
     def _is_withheld(self) -> bool:
-        """Until the end, each member serves its own large model."""
+        """True while peers must not learn of a result, because they can't get its attachment."""
         if (current := self.current) is None or not current.body.layer.is_attached:
             return False
         has_ended = self.is_final or self._context.model.pace.have_all_stopped
-        return not (has_ended and current.attachment)
+        return current.lacks_attachment or not has_ended
 
-    def _follow(self, peer: PeerId, state: _Peer, notice: ResultNotice, turn: Turn) -> None:
-        if state.asked and not state.is_paused:
+    def _follow(self, peer: PeerId, notice: ResultNotice, turn: Turn) -> None:
+        state = self._peer(peer)
+        fetch = state.fetch
+        if fetch is not None and not fetch.is_paused:
             return
-        if state.asked != notice.id:
-            self._end_fetch(peer)
+        if fetch is not None and fetch.notice.id != notice.id:
+            fetch = state.fetch = None
         if notice.model != self._model:
             return
-        current = self.current
-        known = {each.id: each for each in (current, self._final) if each is not None}
-        ends_run = notice.is_final and self._context.model.pace.have_all_stopped
-        if ends_run and (not notice.id or notice.id in known):
+        self._adopt_end(notice)
+        if len(notice.id) != ID_BYTES or notice.id == state.refused or not self._is_wanted(notice):
+            return
+        priorities = (each.notice.priority for each in self._running_fetches)
+        if fetch is not None and any(each >= notice.priority for each in priorities):
+            return  # A large result comes from one peer, as long as that stays.
+        bytes_max = PAYLOAD_BYTES_MAX + 4 * self._context.model.parameters
+        state.fetch = fetch or Fetch(notice, bytes_max)
+        turn.send(peer, state.fetch.request(notice))
+
+    def _adopt_end(self, notice: ResultNotice) -> None:
+        """End the run with a peer's final result, if this member has that."""
+        known = {each.id: each for each in (self._final, self.current) if each is not None}
+        if self._ends_run(notice) and (not notice.id or notice.id in known):
             self.latest = known.get(notice.id)
             self.is_final = True
-            return
-        is_better = current is None or _rank(notice) > current.rank or ends_run
-        if not is_better or len(notice.id) != ID_BYTES or notice.id == state.refused:
-            return
-        if state.is_paused and self._is_fetching(state.priority):
-            return  # A large result comes from one peer, as long as that stays.
-        state.asked = notice.id
-        state.is_paused = False
-        turn.send(peer, ResultWanted(notice.id, state.fetched))
 
-    def _is_fetching(self, priority_min: tuple[bool, bool, int, bytes]) -> bool:
-        running = (each for each in self._peers.values() if each.asked and not each.is_paused)
-        return any(each.priority >= priority_min for each in running)
+    def _ends_run(self, notice: ResultNotice) -> bool:
+        return notice.is_final and self._context.model.pace.have_all_stopped and not self.is_final
 
-    def _end_fetch(self, peer: PeerId) -> None:
-        state = self._peer(peer)
-        state.asked = b""
-        state.fetched = 0
-        state.is_paused = False
-        self._pieces.forget(peer)
+    def _is_wanted(self, notice: ResultNotice) -> bool:
+        current = self.current
+        if current is not None and current.id == notice.id:
+            return current.lacks_attachment
+        is_better = current is None or notice.rank > current.rank
+        return self._ends_run(notice) or (is_better and not self.is_final)
 
     def _notice(self) -> ResultNotice:
         current = self.current

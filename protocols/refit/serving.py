@@ -7,7 +7,8 @@ how each refit has ended, and decides by itself when it prefers the model that i
 
 from p2pnode.protocols.api.jobs import LayerUsed, UseLayer
 from p2pnode.protocols.api.refit import FittedLayer, ModelCut
-from p2pnode.protocols.refit.results import Result, Results
+from p2pnode.protocols.refit.result import Result
+from p2pnode.protocols.refit.results import Results
 from p2pnode.protocols.wire.identity import PeerId
 
 
@@ -43,7 +44,9 @@ class Serving:
 
     @property
     def _result_id(self) -> bytes:
-        return b"" if self.result is None else self.result.id
+        """A result is served again once its attachment has arrived."""
+        result = self.result
+        return b"" if result is None else result.id + bytes([result.lacks_attachment])
 
     @property
     def is_outdated(self) -> bool:
@@ -121,3 +124,7 @@ class Serving:
         self.prefers_kept = result.prefers_kept
         self.is_refused = result.is_refused
         self._results.attach(result.attachment)
+        current = self._results.current
+        is_lost = current is not None and current.lacks_attachment and not self.is_outdated
+        if is_lost and not self._results.is_final:  # Perhaps no peer has it either.
+            self._results.clear()

@@ -19,14 +19,8 @@ from dataclasses import dataclass, field, replace
 
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.refit.messages import (
-    Assembler,
-    FitLeft,
-    FitPiece,
-    FitPoll,
-    Payload,
-    send_payload,
-)
+from p2pnode.protocols.refit.messages import FitLeft, FitPiece, FitPoll, Payload
+from p2pnode.protocols.refit.pieces import Assembler, send_payload
 from p2pnode.protocols.refit.sums import Sums
 from p2pnode.protocols.wire.fields import malformed
 from p2pnode.protocols.wire.identity import PeerId

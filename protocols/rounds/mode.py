@@ -280,7 +280,8 @@ class LedgerMode(LearningMode):
         if self.refit is not None:
             self.refit.advance(turn)
             model.is_refit = self.refit.repairs_drift
-            model.keeps_links = self.refit.is_under_way
+            model.sends_final_model = self.refit.is_sending
+            model.keeps_links = self.refit.is_under_way or model.sends_final_model
         digest = self.refit.end_digest() if self.refit else self.ledger.digest
         model.end_digest = b"" if replicator.adoption.may_replace_ledger else digest
         model.entries = self.ledger.entries

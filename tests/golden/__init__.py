@@ -45,7 +45,7 @@ from p2pnode.protocols.refit.messages import (
     ResultNotice,
     ResultWanted,
 )
-from p2pnode.protocols.refit.results import ResultBody
+from p2pnode.protocols.refit.result import ResultBody
 from p2pnode.protocols.refit.sums import Sums, pack_coarse
 from p2pnode.protocols.replication.messages import (
     BatchesKind,

@@ -17,7 +17,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.formats import DATA_DIRECTORY
 from p2pnode.protocols.api.saved_state import decode_saved_state
 from p2pnode.protocols.records.setup_mode import SETUP
-from p2pnode.protocols.refit.results import ResultBody
+from p2pnode.protocols.refit.result import ResultBody
 from p2pnode.protocols.rounds.planned.progress import ProgressRecord
 from p2pnode.protocols.rounds.planned.saved import SavedProgress
 from p2pnode.protocols.wire.fields import RecordDecoder

@@ -7,7 +7,7 @@ import pytest
 
 from p2pnode import formats
 from p2pnode.protocols.api.saved_state import FORMAT_VERSION, SavedState
-from p2pnode.protocols.refit.results import ResultBody
+from p2pnode.protocols.refit.result import ResultBody
 from p2pnode.protocols.rounds.planned.saved import SavedProgress
 from p2pnode.protocols.wire.messages import RollbackOrder, RunKind
 from p2pnode.storage import upgrade

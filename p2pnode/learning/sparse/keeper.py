@@ -261,11 +261,11 @@ class Keeper:
         if (census := self.census) is not None:
             state["census"] = [census.weights.tolist(), census.members, census.has_drift]
         kept = None if self.weights is None else self._kept
-        is_cheap = self._model.code.parameters <= LAYER_VALUES_MAX and self._usual_members > 0
+        is_cheap = self._model.code.parameters <= LAYER_VALUES_MAX and self.has_other_data
         if kept is not None and (is_served or is_cheap or self._preferred_rounds):
-            rounds = self._preferred_rounds or int(is_served and self._usual_members > 0)
+            rounds = self._preferred_rounds or int(is_served and self.has_other_data)
             state["model"] = [kept.statistics, kept.steps, kept.is_from_refit, rounds]
-            if not is_served:
+            if not is_served or self._host.half_dtypes:  # The served tensors are then rounded.
                 tensors |= {f"{KEPT_KEY}.{name}": value for name, value in kept.weights.items()}
         return {KEPT_KEY: state}
 

@@ -194,17 +194,19 @@ class SparseRefitter(Refitter):
 
     def _serve(self, job: UseLayer, trained: Snapshot) -> None:
         layer, averages = self._host.averages.take_from(job.layer)
-        if layer.is_attached:
-            layer = replace(layer, bias="", values=job.attachment)
+        is_attached = layer.is_attached
+        if is_attached:
+            layer = replace(layer, values=job.attachment)
         parameters = unpack_layer(layer, self._model.shapes)
-        if not (tensors := parameters | averages):
+        if not (parameters or (averages and not layer.weight)):
             return
-        if not job.layer.is_attached:
+        tensors = parameters | averages
+        if not is_attached:  # A GPU may lack the room for that.
             tensors = {name: value.to(self._model.device) for name, value in tensors.items()}
-        weights = StreamedModel(sources_of(trained.weights) | tensors)
+        weights: Model = StreamedModel(sources_of(trained.weights) | tensors)
         if job.is_checked and self._is_far_worse(weights, trained.weights):
             return
-        if job.layer.is_attached and parameters:
+        if is_attached:
             kept = self._host.stash(parameters)
             self._keeper.adopt(kept)
             weights = StreamedModel(sources_of(kept) | averages)

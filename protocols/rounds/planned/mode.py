@@ -691,7 +691,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     def _is_end_confirmed(self, now: float) -> bool:
         """Return True if no other member needs this one any longer to end the run."""
-        if self._pacing.awaited or self._awaits_latecomer(now):
+        if self._pacing.awaited or self._awaits_latecomer(now) or self._model.sends_final_model:
             return False
         if now >= self._receipts_until:
             return True  # A peer that never acknowledges must not keep this member from leaving.

@@ -18,7 +18,9 @@ from torch.utils.data import DataLoader, TensorDataset
 import p2pnode
 from p2pnode import ConfigError
 from p2pnode.learning.refit.refitter import Refitter
+from p2pnode.learning.sparse.keeper import Keeper
 from p2pnode.protocols.api.refit import LAYER_VALUES_MAX, RefitObstacle, RefitOutcome
+from p2pnode.protocols.refit.results import Results
 from p2pnode.status.refit import describe_refit
 from p2pnode.tasks.digits import digits
 from tests.virtual.lab import current, run_lab
@@ -378,6 +380,62 @@ def test_a_large_model_keeps_an_absent_members_classes_in_all_its_files(
     exported.load_state_dict(load_file(tmp_path / "out.safetensors"))
     assert_one_good_model([exported, *(each.model for each in first + again)])
     assert accuracy(first[0].copies[-2]) > GOOD_ACCURACY
+
+
+@pytest.mark.long
+def test_a_member_without_the_kept_model_gets_it_over_a_link_that_outlasts_the_patience(
+    tmp_path, monkeypatch
+):
+    script = Script(model=large_model, members=3, groups=3, epochs=8, rate=0.04)
+    configs = {index: {"refit": False} for index in range(3)}
+    script = replace(script, configs=configs, arguments={"min_members": 2, "patience_s": 15})
+    keep = Keeper.keep
+    keepers = []
+
+    def keep_at_one_member(keeper, copy, *, is_from_refit):
+        keepers.append(keeper)
+        if keeper is keepers[0]:
+            keep(keeper, copy, is_from_refit=is_from_refit)
+
+    async def kill_one_and_slow_the_links(lab):
+        await lab.until(lambda: len(script.ended_epochs) >= 3 * 5)
+        lab.machines[2].kill()
+        await lab.until(lambda: len(script.ended_epochs) >= 3 * 5 + 2 * 2)
+        for machine in lab.machines:
+            machine.uplink.bytes_per_s = 125_000
+        await lab.finish(300)
+
+    monkeypatch.setattr(Keeper, "keep", keep_at_one_member)
+    endings = script.run(tmp_path, kill_one_and_slow_the_links)
+    assert len({contents(each.model) for each in endings}) == 1
+    assert all("has seen all members' data" in each.printed for each in endings)
+
+
+@pytest.mark.long
+def test_a_member_that_is_killed_while_it_offers_a_large_model_ends_with_the_others(
+    tmp_path, monkeypatch
+):
+    script = Script(model=large_model, members=3, groups=3, epochs=8, rate=0.04)
+    script = replace(script, arguments={"min_members": 2, "patience_s": 15})
+    offer = Results.offer
+    offers = []
+
+    def watch(results, result, now):
+        if result.attachment and results._context.model.pace.have_all_stopped:
+            offers.append(result)
+        offer(results, result, now)
+
+    async def kill_one_and_restart_another(lab):
+        await lab.until(lambda: len(script.ended_epochs) >= 3 * 5)
+        lab.machines[2].kill()
+        await lab.until(lambda: offers)
+        lab.machines[1].kill()
+        lab.machines[1].start()
+        await lab.finish(300)
+
+    monkeypatch.setattr(Results, "offer", watch)
+    endings = script.run(tmp_path, kill_one_and_restart_another)
+    assert_one_good_model([each.model for each in endings])
 
 
 @pytest.mark.parametrize("uses_epochs", [True, False], ids=["epochs", "plain"])

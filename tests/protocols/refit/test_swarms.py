@@ -12,7 +12,7 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import SolveLayer
 from p2pnode.protocols.api.refit import FittedLayer, RefitObstacle, RefitOutcome, RefitReport
 from p2pnode.protocols.refit.messages import FitPiece, FitPoll, Payload, ResultNotice
-from p2pnode.protocols.refit.results import Result, ResultBody
+from p2pnode.protocols.refit.result import Result, ResultBody
 from p2pnode.protocols.sparse import sync_interval
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.simulations.scenarios.scenario import Scenario
@@ -196,7 +196,7 @@ def test_a_members_bad_layer_is_not_served(layer):
     )
     result = Result.sign(body, signer._context)
     swarm.inject(1, 0, ResultNotice(body.model, True, body.number, result.id, False))
-    swarm.inject(1, 0, FitPiece(result.id, Payload.RESULT, 0, 0, result.data), delay_s=0.001)
+    swarm.inject(1, 0, FitPiece(result.id, Payload.RESULT, 0, 0, result.window(0)), delay_s=0.001)
     swarm.run(5)
     assert ledger_mode(swarm[0].core).refit.results.latest.id == result.id
     assert swarm[0].model.learner.refitter.weights is None
