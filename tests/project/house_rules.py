@@ -80,7 +80,7 @@ MODEL_STATE_OWNERS = {
     "protocols/modest/mode.py": (*_END, "is_apart"),
     "protocols/refit/final_mode.py": ("refit_digest", "keeps_links"),
     "protocols/pausing.py": _END,
-    "protocols/rounds/mode.py": (*_END, *_LEDGER),
+    "protocols/rounds/mode.py": (*_END, *_LEDGER, "sends_final_model"),
     "protocols/rounds/planned/mode.py": ("pace", "routes", "satisfied"),
     "protocols/records/running_statistics.py": ("statistics",),
     "protocols/records/setup_mode.py": ("setup_check",),
