@@ -129,8 +129,6 @@ class Results:
         if notice != state.received:
             state.refused = b""  # The result may have become final.
         state.received = notice
-        if self.latest is not None and self.latest.id == notice.id:
-            state.fetches_until = -math.inf
 
     def on_wanted(self, peer: PeerId, wanted: ResultWanted, turn: Turn) -> None:
         """Send a window of the result, or an empty payload if that is gone or was sent already."""
@@ -186,7 +184,11 @@ class Results:
     @property
     def sends_until(self) -> float:
         """Until when some peer counts as fetching this member's attachment."""
-        return max((each.fetches_until for each in self._peers.values()), default=-math.inf)
+        own_id = b"" if self.latest is None else self.latest.id
+        lacking = (
+            each for each in self._peers.values() if not each.received or each.received.id != own_id
+        )
+        return max((each.fetches_until for each in lacking), default=-math.inf)
 
     @property
     def fetched_bytes(self) -> int:
