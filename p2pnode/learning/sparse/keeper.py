@@ -249,6 +249,8 @@ class Keeper:
             return kept.steps < MATURE_FRACTION * self._host.steps
         scores = self._scorer.score(self._model.shared_view(), kept.weights)
         regression_max = SEVERE_REGRESSION if kept.is_from_refit else COPY_REGRESSION_MAX
+        if self._members == 1 and self.is_waiting:  # Its progress is good for its share only.
+            regression_max = max(regression_max, 1 - 1 / self._usual_members)
         return scores is not None and regression(*scores) > regression_max
 
     # Checkpoints
