@@ -150,10 +150,10 @@ class ModelState:
     is_apart: bool = False
     # `LedgerMode` or `FinalRefitMode`
     keeps_links: bool = False
-    sends_final_model: bool = False
     # `FinalRefitMode`
     refit_digest: bytes | None = None
     # `LedgerMode`
+    sends_final_model: bool = False
     entries: int = 0
     logs: Logs | None = field(default=None, repr=False, compare=False)
     parameters: int = 0

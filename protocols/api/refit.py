@@ -89,7 +89,7 @@ class FittedLayer:
 
     @property
     def is_attached(self) -> bool:
-        """True if it only names such a model."""
+        """True if it holds only the hash of a kept model, whose values are an attachment."""
         return self.is_whole and self.bias == ATTACHED
 
     @classmethod

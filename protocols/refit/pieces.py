@@ -65,7 +65,7 @@ class Fetch:
     Attributes:
         notice: The peer's notice at the last request.
         is_paused: True between two windows.
-        head: The result without its attachment, once its owner has read that.
+        head: The result without its attachment, once `Results` has verified it.
         buffer: What has arrived.
     """
 

@@ -10,7 +10,8 @@ its model may overfit. A member prefers the kept model
   and until they have been back for a few rounds.
 
 It gives the model up if that is far worse on its own data than the current one. The model was then
-immature, or the data have changed.
+immature, or the data have changed. A member that is left alone tolerates more, because its current
+model is good only for its own share of the data.
 """
 
 from collections.abc import Callable, Mapping
@@ -249,7 +250,7 @@ class Keeper:
             return kept.steps < MATURE_FRACTION * self._host.steps
         scores = self._scorer.score(self._model.shared_view(), kept.weights)
         regression_max = SEVERE_REGRESSION if kept.is_from_refit else COPY_REGRESSION_MAX
-        if self._members == 1 and self.is_waiting:  # Its progress is good for its share only.
+        if self._members == 1 and self.is_waiting:
             regression_max = max(regression_max, 1 - 1 / self._usual_members)
         return scores is not None and regression(*scores) > regression_max
 
