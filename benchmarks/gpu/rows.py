@@ -58,6 +58,9 @@ ROWS: dict[str, Row] = {
     "cost/resnet50-padded": CostRow(model="resnet50", members=4, steps=1000, batch=0, step_s=0.05),
     "cost/124M-padded": CostRow(model="124M", members=4, steps=1000, batch=0, step_s=0.05),
     "cost/1B-padded": CostRow(model="1B", members=2, steps=100, batch=0, step_s=0.5),
+    # These fit a CPU too, and show the costs that a GPU doesn't hide. They run only if named.
+    "host/11M": CostRow(model="gpt11", members=2, steps=200, batch=0, step_s=0.1),
+    "host/124M": CostRow(model="124M", members=2, steps=30, batch=0, step_s=0.1),
     # These rehearse the program on a CPU, and run only if they are named.
     "tiny/gpt": QualityRow(model="gpt0", members=2, steps=60, batch=4, data="source", rate=3e-3),
     "tiny/gpt-iid": QualityRow(
