@@ -7,6 +7,7 @@ Two members run it, with the indexes 0 and 1. Each leaves its model and its figu
 
 import json
 import os
+import subprocess
 import sys
 import warnings
 from collections import Counter
@@ -47,6 +48,7 @@ class Form:
     is_fused: bool = False
     wrapper: str = ""  # "ddp" or "fsdp" with one rank, or a mode of `torch.compile`.
     compiles_loss: bool = False  # Together with the model, into a CUDA graph.
+    exports_in_capture: bool = False  # The thread that answers the node then uses the GPU.
     capture: str = ""  # Whether a CUDA graph of the whole step is made "before" or "after" `join`.
     has_batch_norm: bool = False
     has_cpu_peer: bool = False
@@ -69,6 +71,7 @@ FORMS = {
     "reduce-overhead": Form(wrapper="reduce-overhead"),
     "compiled-loss": Form(compiles_loss=True),
     "graph": Form(capture="after"),
+    "graph-export": Form(capture="after", exports_in_capture=True),
     "graph-before": Form(capture="before"),
     "stream": Form(has_side_stream=True),
     "sync-free": Form(counts_waits=True),
@@ -162,7 +165,7 @@ class Training:
         self._scaler.update()
         return loss.detach()
 
-    def capture_step(self) -> Step:
+    def capture_step(self, meanwhile: Callable[[], object] = lambda: None) -> Step:
         """Return a replacement of `step` that replays a CUDA graph."""
         static_images = self._images[:BATCH].clone()
         static_labels = self._labels[:BATCH].clone()
@@ -173,6 +176,7 @@ class Training:
         graph = torch.cuda.CUDAGraph()
         with torch.cuda.graph(graph):
             static_loss = self.step(static_images, static_labels)
+            meanwhile()
 
         def replay(images: Tensor, labels: Tensor) -> Tensor:
             static_images.copy_(images)
@@ -273,7 +277,11 @@ def train(form: Form, *, index: int, device: str, directory: Path) -> None:
         data_dir=directory / str(index),
         quiet=True,
     ) as swarm:
-        if form.capture == "after":
+        if form.exports_in_capture:
+            export = ["p2pnode", "export", str(directory / f"{index}.early.safetensors")]
+            command = [sys.executable, "-m", *export, "--data-dir", str(directory / str(index))]
+            step = training.capture_step(lambda: subprocess.run(command, check=True))
+        elif form.capture == "after":
             step = training.capture_step()
         with side_stream() if form.has_side_stream else nullcontext():
             for _ in range(EPOCHS):

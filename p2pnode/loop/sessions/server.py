@@ -5,9 +5,11 @@ so the node never waits for a step. The loop takes its steps and publishes by it
 has sent `Start`, a `LoopSession` answers the requests.
 """
 
+import ctypes
 import logging
 import threading
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -34,6 +36,8 @@ from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.storage.gradient_terms import terms_entries
 
 log = logging.getLogger(__name__)
+
+_CAPTURE_MODE_THREAD_LOCAL = 1
 
 
 class LoopServer:
@@ -72,6 +76,8 @@ class LoopServer:
 
     def serve(self) -> None:
         """Answer requests until the node is gone."""
+        if self._context.loop.parameters.device.type == "cuda":
+            _ignore_other_threads_captures()
         try:
             while (request := self._connection.next_request()) is not None:
                 self._serve_request(request)
@@ -197,6 +203,16 @@ class LoopServer:
             context, request, self.budget, port=self._port, latest=self.latest, metrics=self.metrics
         )
         return self._session.ready
+
+
+def _ignore_other_threads_captures() -> None:
+    """An allocation or a wait in this thread would otherwise break a script's `torch.cuda.graph`.
+
+    Torch has no function for this.
+    """
+    with suppress(OSError, AttributeError):  # It is not NVIDIA's driver.
+        mode = ctypes.c_int(_CAPTURE_MODE_THREAD_LOCAL)
+        ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(mode))
 
 
 def _fail(future: Future[Any], error: P2PNodeError) -> None:
