@@ -37,6 +37,7 @@ NO_PEERS_GRACE_S = 60.0
 JOINING_GRACE_S = 15.0
 # A conflict normally ends with one download of a checkpoint.
 CONFLICT_GRACE_S = 120.0
+REPAIR_GRACE_S = 30.0  # A swarm that comes to rest refits its model, or accepts a small loss.
 LABELS_SHOWN = 3
 PLAN_RATIO_MAX = 3  # Beyond this ratio, equal steps gain several points.
 SENDING_RATIO_MAX = 3  # Of the time for a planned run's traffic to that for its steps.
@@ -477,8 +478,7 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
             "wait if its link is faster",
             "if the run is open-ended, raise cycle_s on all members",
         )
-    # While the members train together, a model that is worse for a few rounds is no problem.
-    if ledger.keeps_model and ledger.paused:
+    if ledger.keeps_model and ledger.unrepaired_s >= REPAIR_GRACE_S:
         yield _alert(
             AlertCode.MODEL_KEPT,
             Severity.WARNING,

@@ -396,6 +396,7 @@ class LedgerMode(LearningMode):
             on_probation=tuple(map(peer_text, replicator.adoption.on_probation)),
             distrusted=tuple(map(peer_text, replicator.adoption.distrusted(self._now))),
             keeps_model=rounds.verdict is Verdict.WORSE and not is_fitted,
+            unrepaired_s=rounds.unrepaired_s,
             received_entries=replicator.received_entries,
             batches=replicator.broadcast.new_batches,
             copies=replicator.broadcast.duplicates,

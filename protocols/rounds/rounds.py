@@ -104,6 +104,7 @@ class Rounds:
         self.pace = OPEN_ENDED
         self.statistics = PooledStatistics()
         self.verdict = Verdict.GOOD
+        self._unrepaired_since = context.now  # The later of the verdict and the last training.
         self.is_paused = False
         self._is_resting = False
         self.is_finishing = False
@@ -412,6 +413,8 @@ class Rounds:
 
     def on_verdict(self, verdict: Verdict, turn: Turn) -> None:
         """Record the trainer's opinion of the shared model, which may end a probation."""
+        if verdict is not self.verdict:
+            self._unrepaired_since = turn.now
         self.verdict = verdict
         self._replicator.adoption.on_verdict(verdict, turn)
 
@@ -481,6 +484,8 @@ class Rounds:
             if self._is_resting:
                 self.participants.skip_rest(now)
             self.participants.on_resumed(now)
+        if not self.is_paused:
+            self._unrepaired_since = now
         self.is_paused = is_paused
         self._is_resting = is_paused and self._wake_rule.pause is PauseReason.IDLE
         if not (is_paused or (self._is_serving and self._wake_rule.pause is not None)):
@@ -508,6 +513,12 @@ class Rounds:
     def may_keep_model(self) -> bool:
         """False if the node must follow even a worse sum, as all members of a planned run must."""
         return self._wake_rule.pause is not PauseReason.WAITING and not self.pace.has_end
+
+    @property
+    def unrepaired_s(self) -> float:
+        """For how long the shared model has been worse, without training on this node."""
+        is_unrepaired = self.verdict is Verdict.WORSE and not self.is_swarm_training
+        return self._now - self._unrepaired_since if is_unrepaired else 0.0
 
     @property
     def keeps_model_after_end(self) -> bool:

@@ -111,6 +111,7 @@ class LedgerStatus:
         distrusted: Peers whose checkpoints are currently refused, because their last one was bad.
         keeps_model: True if this node serves an earlier model, because the shared model is worse on
             its data. See also `on_probation`.
+        unrepaired_s: For how long the shared model has been worse without any training here.
         received_entries: New entries from peers: the denominator of bytes per gradient.
         batches: Number of new batches, received or produced.
         copies: Number of batches that were pushed to this node a second time.
@@ -150,6 +151,7 @@ class LedgerStatus:
     on_probation: tuple[str, ...] = ()
     distrusted: tuple[str, ...] = ()
     keeps_model: bool = False
+    unrepaired_s: float = 0.0
     received_entries: int = 0
     batches: int = 0
     copies: int = 0

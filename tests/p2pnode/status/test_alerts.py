@@ -101,7 +101,7 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
         "bob",
     ),
     AlertCode.MODEL_KEPT: (
-        {"ledger": {"keeps_model": True, "paused": True}},
+        {"ledger": {"keeps_model": True, "unrepaired_s": 60}},
         "earlier",
     ),
     AlertCode.RUN_ROLLED_BACK: ({"is_rolled_back": True}, "creator"),
