@@ -22,6 +22,7 @@ VALUE_BYTES = 4  # Copies are float32, and the sum is int32.
 # The initial weights and the sum. A third copy holds the outer momentum of a large model, and
 # changes that wait for the next step.
 MEMORY_COPIES = 3
+CHECKED_BYTES_MIN = 1 << 24  # A simulation makes thousands of smaller copies.
 SMALLER_MODEL_HINT = "train fewer parameters, for example with LoRA"
 
 MEMINFO = Path("/proc/meminfo")
@@ -63,6 +64,13 @@ def check_memory(needed_bytes: int, device: torch.device) -> None:
             code=ErrorCode.NOT_ENOUGH_MEMORY,
             subject="model",
         )
+
+
+def check_further_copies(base: Tensor, dtypes: Iterable[torch.dtype]) -> None:
+    """Check for copies of the flat model that are made once the optimizer has its state."""
+    needed_bytes = base.numel() * sum(dtype.itemsize for dtype in dtypes)
+    if needed_bytes >= CHECKED_BYTES_MIN:
+        check_memory(needed_bytes, base.device)
 
 
 def available_memory(device: torch.device) -> int | None:

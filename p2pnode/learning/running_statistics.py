@@ -18,7 +18,8 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.protocols.api.jobs import PooledStatistics
-from p2pnode.protocols.encoding.tensors import State, buffers_of
+from p2pnode.protocols.encoding.streamed import StreamedModel, sources_of
+from p2pnode.protocols.encoding.tensors import Model, State, buffers_of
 from p2pnode.protocols.records.running_statistics import CHANNELS_MAX
 
 # Relative to the usual norm. Without clipping, a run at a constant rate can diverge.
@@ -81,6 +82,28 @@ class RunningStatistics:
         values = {id(buffer): value for buffer, value in self._unpack(self.pooled)}
         buffers = buffers_of(self._model) if values else {}
         return {name: values[id(each)] for name, each in buffers.items() if id(each) in values}
+
+    def carry_over(self, weights: Model, former: PooledStatistics) -> Model | None:
+        """Return weights that compute with `pooled` what `weights` compute with `former`.
+
+        In evaluation mode, a layer is an affine map, so its own weight and bias can make up for
+        other statistics. The result is None if a layer doesn't share those.
+        """
+        before = {id(buffer): value for buffer, value in self._unpack(former)}
+        after = {id(buffer): value for buffer, value in self._unpack(self.pooled)}
+        if not (before and after):
+            return None
+        sources = sources_of(weights)
+        for name, layer in zip(self._mean_names, self._layers(), strict=True):
+            weight, bias = (name.removesuffix("running_mean") + each for each in ("weight", "bias"))
+            if weight not in weights or bias not in weights:
+                return None
+            mean = id(layer.running_mean)
+            variance = id(layer.running_var)
+            slope = weights[weight].cpu() / (before[variance] + layer.eps).sqrt()
+            sources[weight] = slope * (after[variance] + layer.eps).sqrt()
+            sources[bias] = weights[bias].cpu() + slope * (after[mean] - before[mean])
+        return StreamedModel(sources)
 
     def save(self, tensors: Tensors) -> dict[str, Json]:
         """Add the pooled values to a checkpoint's tensors, and return its state for them."""

@@ -321,6 +321,8 @@ class CoreDriver:
                 self._count_contributions(self.merged_with)
                 parts.history.record_merge(self.merged_with)
                 parts.jobs.put(effect)
+            case fx.CheckpointWanted():
+                parts.jobs.checkpoints.request()
             case _ if isinstance(effect, CoreJob):
                 parts.jobs.put(effect)
             case fx.AppendLedger() | fx.TrimLedger():

@@ -270,6 +270,11 @@ class RefitSettled:
     """The answer to `RefitWanted`: the trainer serves the result, if there is any."""
 
 
+@dataclass(frozen=True, slots=True)
+class CheckpointWanted:
+    """Write a checkpoint soon: the ledger alone can't restore the model that is served."""
+
+
 Effect = (
     Dial
     | Hangup
@@ -290,6 +295,7 @@ Effect = (
     | SetupChecked
     | LabelsDisputed
     | RefitSettled
+    | CheckpointWanted
     | StoreRecord
     | AppendLedger
     | TrimLedger

@@ -182,6 +182,11 @@ class Drift(Enum):
     UNKNOWN_OPTIMIZER = "unknown-optimizer"
     BATCH_STATISTICS = "batch-statistics"  # Of layers that are never frozen.
 
+    @property
+    def shows_different_data(self) -> bool:
+        """True if an absent member's data would be forgotten, and the run may prevent that."""
+        return self not in (Drift.NONE, Drift.ONLY_AVERAGES, Drift.GAME)
+
 
 class Verdict(Enum):
     """How a shared model, or a peer's checkpoint, compares with earlier ones on local data.

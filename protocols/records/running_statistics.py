@@ -45,6 +45,9 @@ from p2pnode.protocols.wire.messages import RECORD_TAG_BYTES, RECORD_VECTOR_BYTE
 # Of the plan. Both an earlier and a later freeze cost accuracy, and a model that is still
 # learning fast can diverge if it is frozen.
 FREEZE_AT = 0.5
+# No record is published in this part of a plan, so that its first refit finds the same statistics
+# at all members. The fitted layer would otherwise learn to tell the members apart.
+QUIET_PART = (0.22, 0.29)
 # At PyTorch's default momentum, statistics then hold only 4 % of their initial values.
 FREEZE_STEPS_MIN = 30
 FINALS_MIN = 2  # Of an open-ended run, so that no member freezes the others at its own values.
@@ -166,7 +169,7 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
                 if event.statistics and _is_valid(event.statistics):
                     self._unpublished = event.statistics
                     is_final = event.may_freeze and self._is_final_due(event)
-                    if is_final or self._is_record_due:
+                    if is_final or (self._is_record_due and not self._is_quiet(event.steps)):
                         self._publish_own(turn.now, is_final=is_final)
             case Merged(statistics=values) if values and _is_valid(values):
                 self._update_bytes += event.size
@@ -226,6 +229,11 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
     def _is_record_due(self) -> bool:
         is_cheap = self._update_bytes >= UPDATE_BYTES_PER_RECORD_BYTE * self._size_bytes
         return is_cheap or self._position >= REFRESH_GROWTH * self._number
+
+    def _is_quiet(self, steps: int) -> bool:
+        first, last = QUIET_PART
+        plan = self._model.pace.plan
+        return self._number > 0 and first * plan <= steps < last * plan
 
     def _is_final_due(self, event: StepsTaken) -> bool:
         pace = self._model.pace

@@ -18,7 +18,7 @@ import math
 from dataclasses import replace
 from hashlib import sha256
 
-from p2pnode.protocols.api.effects import RefitSettled
+from p2pnode.protocols.api.effects import CheckpointWanted, RefitSettled
 from p2pnode.protocols.api.events import AcceptChange, RefitEvent, RefitWanted
 from p2pnode.protocols.api.jobs import (
     Drift,
@@ -72,6 +72,8 @@ RETRY_FRACTION = 1 / 4  # Of the wait so far.
 OUTDATED_COPY_S = 60.0  # After a reunion, a refit may still find it to be the better model.
 LEADS_MAX = 2  # For one model, and for one wait of a script.
 BEYOND_ROUNDS_MAX = 8  # That a member takes out of its sum to get the poll's model.
+# Of the ledger, between two checkpoints for a fitted model. Regular ones do for a mature model.
+SAVED_GROWTH = 1.1
 _SILENT = (RefitObstacle.OFF, RefitObstacle.DROPS_ROUNDS, RefitObstacle.OTHER_MODEL)
 _INCONCLUSIVE = (
     RefitOutcome.LACKS_MEMBERS,
@@ -112,7 +114,7 @@ class Refit:
         self._now = context.now
         self._number = 0  # The highest of any poll.
         self._obstacle = obstacle  # As the trainer has last reported.
-        self._corrects_drift = False
+        self._drift = Drift.NONE
         self._may_compare = False
         self._has_averages = False
         self._compares = False  # True if the last poll that it has led was for a comparison.
@@ -129,6 +131,7 @@ class Refit:
         self._offers = 0
         self._bans = len(context.members.banned)
         self._copy_outdated_at = math.inf
+        self._saved_entries = 0
         # What the trainer does and holds.
         self._asked: tuple[Fit, int] | None = None  # The exchange of the running job.
         self._offered_for = b""  # The model, if the running job packs the kept one.
@@ -146,7 +149,7 @@ class Refit:
         self._has_averages = result.has_averages
         self._occasions.on_trained(result.steps)
         if not result.is_partial:
-            self._corrects_drift = result.drift is Drift.CORRECTED
+            self._drift = result.drift
 
     def on_event(self, event: RefitEvent | AcceptChange, turn: Turn) -> None:
         """Take the result of a job, or what the script or a person wants."""
@@ -159,11 +162,20 @@ class Refit:
                 self._on_solved(event, turn)
             case LayerUsed():
                 self.serving.on_job_done(event)
+                self._save_copy_if_newer(turn)
             case AcceptChange():
                 self.serving.release_absent()
             case RefitWanted():
                 self._is_wanted = True
                 self._wanted_leads = 0
+
+    def _save_copy_if_newer(self, turn: Turn) -> None:
+        """Otherwise a power cut would bring back a model from before the refit."""
+        entries = self._subject.entries
+        is_served = self.serving.copied is not None and not self.serving.is_refused
+        if is_served and entries >= SAVED_GROWTH * self._saved_entries:
+            self._saved_entries = entries
+            turn.add(CheckpointWanted())
 
     def on_history_replaced(self) -> None:
         """Give up what belongs to the former sum. The running job has no result."""
@@ -420,7 +432,7 @@ class Refit:
     def repairs_drift(self) -> bool:
         """True if the members' data differ, and the latest refit has improved the model."""
         is_kept = self._report is not None and self._report.outcome is RefitOutcome.KEPT
-        return is_kept and self._corrects_drift
+        return is_kept and self._drift is Drift.CORRECTED
 
     @property
     def _may_lead(self) -> bool:
@@ -528,7 +540,8 @@ class Refit:
     @property
     def _has_different_data(self) -> bool:
         serving = self.serving
-        return self._corrects_drift or serving.copied is not None or serving.prefers_kept
+        has_own_model = serving.copied is not None or serving.prefers_kept
+        return self._drift.shows_different_data or has_own_model
 
     def _lead_if_due(self, now: float) -> None:
         if not self._may_lead:

@@ -19,6 +19,7 @@ from typing import Protocol
 from p2pnode.protocols.api.jobs import PooledStatistics
 from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.learning_mode import ModeContext
+from p2pnode.protocols.records.running_statistics import QUIET_PART
 from p2pnode.protocols.refit.subject import Subject
 
 END_S = 0.1  # The members' last updates may still be on their way.
@@ -158,8 +159,9 @@ class Occasions:
         rounds = self._rounds
         if rounds.is_paused or (rounds.pace.has_end and not rounds.pace.plan):
             return False
-        if rounds.statistics.values and not rounds.statistics.is_frozen:
-            return False  # They would change under the fitted model.
+        is_measuring = rounds.statistics.values and not rounds.statistics.is_frozen
+        if is_measuring and not QUIET_PART[0] <= self._position < QUIET_PART[1]:
+            return False  # The members would fit the layer with different statistics.
         if rounds.pace.plan:
             return self._is_part_over
         due = self._interval_rounds + self._wait

@@ -12,6 +12,7 @@ from functools import partial
 
 from p2pnode.protocols.api.effects import (
     AppendLedger,
+    CheckpointWanted,
     Dial,
     Discard,
     Effect,
@@ -241,6 +242,8 @@ class SimulatedNode:
                 self._start_ledger_job(effect)
             case AppendLedger() | TrimLedger() if self.ledger_jobs is not None:
                 self._write_to_disk(partial(self.ledger_jobs.written, effect))
+            case CheckpointWanted():
+                self._world.after(APPLY_S, partial(self.handle, SaveRequested()))
             case StoreRecord(kind, record):
                 self.disk.records.append((kind, record))
 

@@ -42,7 +42,9 @@ def test_unlike_members_keep_their_model(seed: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [3, 4, 13], ids=["before the first refit", "during a refit", "for long"]
+    "seed",
+    [3, 4, 13, 20],
+    ids=["before the first refit", "during a refit", "for long", "just after a refit"],
 )
 def test_a_member_that_reboots_alone_spoils_nothing(seed: int) -> None:
     assert members.Trial(members_plan.draw_with_lone_reboot(seed)).run().failures == {}

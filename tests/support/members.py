@@ -133,6 +133,8 @@ class Member(Node):
         match effect:
             case fx.AppendLedger() | fx.TrimLedger():
                 self.jobs.written(effect)
+            case fx.CheckpointWanted():
+                self.post(ev.SaveRequested())
             case fx.Report():
                 self.reports.append(effect)
             case Request():

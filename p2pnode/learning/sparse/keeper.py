@@ -12,6 +12,9 @@ its model may overfit. A member prefers the kept model
 It gives the model up if that is far worse on its own data than the current one. The model was then
 immature, or the data have changed. A member that is left alone tolerates more, because its current
 model is good only for its own share of the data.
+
+Without classes, nothing shows whether the others' data stand in for the absent ones. A planned run
+then ends between the two models, and the closer to the current one, the earlier the departure was.
 """
 
 from collections.abc import Callable, Mapping
@@ -28,7 +31,8 @@ from p2pnode.learning.scoring.guard import SEVERE_REGRESSION
 from p2pnode.learning.scoring.scorer import Scorer, regression
 from p2pnode.learning.sparse.live_model import LiveModel
 from p2pnode.learning.sparse.vote import CROWD_MEMBERS_MIN
-from p2pnode.protocols.api.refit import ATTACHED_VALUES_MAX, LAYER_VALUES_MAX
+from p2pnode.protocols.api.jobs import PooledStatistics
+from p2pnode.protocols.api.refit import ATTACHED_VALUES_MAX, LAYER_VALUES_MAX, RefitObstacle
 from p2pnode.protocols.encoding.streamed import Source, StreamedModel
 from p2pnode.protocols.encoding.tensors import Model
 
@@ -46,6 +50,8 @@ CHECK_ROUNDS = 8
 COPY_REGRESSION_MAX = 0.15
 # Without validation data, a model is immature if it has had less than this fraction of the steps.
 MATURE_FRACTION = 0.2
+RECENT_FRACTION = 2 / 3  # Of the steps. The winner of the latest comparison has had more.
+_WITHOUT_CLASSES = (RefitObstacle.NO_LAYER, RefitObstacle.OTHER_LOSS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +62,10 @@ class _Kept:
     statistics: str
     steps: int
     is_from_refit: bool
+
+
+def _hash_of(statistics: PooledStatistics) -> str:
+    return sha256(statistics.values).hexdigest()
 
 
 def _missing_fraction(members: int) -> float:
@@ -94,7 +104,7 @@ class Keeper:
         self._is_planned = is_planned
         self._kept: _Kept | None = None
         self._members = 0  # In the latest round.
-        self._usual_members = 0  # The most that have corrected their drift together.
+        self._usual_members = 0  # The most that have trained together on different data.
         self._missing_rounds = 0
         self._preferred_rounds = 0  # From now on.
 
@@ -138,6 +148,22 @@ class Keeper:
         """The kept model, while it is better than the current one."""
         return self.weights if self._preferred_rounds else None
 
+    def final_model(self) -> Model | None:
+        """Return the model with which all members should end instead of the current one, if any."""
+        if self._kept is None or (kept := self.preferred) is None:
+            return None
+        if not self._is_blended:
+            return kept
+        current = self._model.shared_view()
+        share = max(0.0, 1 - self._kept.steps / max(1, self._host.steps))
+        return {name: kept[name].cpu().lerp(current[name].cpu(), share) for name in current}
+
+    @property
+    def _is_blended(self) -> bool:
+        source = self._host.refit_source
+        has_no_classes = source is not None and source.obstacle in _WITHOUT_CLASSES
+        return has_no_classes and self._is_planned()
+
     @property
     def misses_members(self) -> bool:
         """True if fewer members train than usual."""
@@ -150,7 +176,15 @@ class Keeper:
 
     @property
     def _statistics(self) -> str:
-        return sha256(self._host.statistics.pooled.values).hexdigest()
+        return _hash_of(self._host.statistics.pooled)
+
+    def follow_statistics(self, former: PooledStatistics) -> None:
+        """Make the kept model fit the pooled statistics, which have replaced `former`."""
+        kept = self._kept
+        if kept is None or kept.statistics != _hash_of(former):
+            return
+        if (weights := self._host.statistics.carry_over(kept.weights, former)) is not None:
+            self._kept = replace(kept, weights=weights, statistics=self._statistics)
 
     # What refits and people decide
 
@@ -174,8 +208,9 @@ class Keeper:
         """Take the large model on which the members have agreed, so that checkpoints hold it."""
         if self._kept is None:
             self.keep(copy, is_from_refit=False)
-        else:
-            self._kept = replace(self._kept, weights=copy, statistics=self._statistics)
+            return
+        steps = self._host.steps if self._is_blended else self._kept.steps
+        self._kept = replace(self._kept, weights=copy, statistics=self._statistics, steps=steps)
 
     def prefer(self) -> None:
         """Record that a refit has found the kept model to be better."""
@@ -206,10 +241,10 @@ class Keeper:
 
     # Rounds
 
-    def on_round(self, members: int, *, is_corrected: bool) -> None:
+    def on_round(self, members: int, *, data_differ: bool) -> None:
         """Count a round in which this many members have trained."""
         self._members = members
-        if is_corrected:
+        if data_differ:
             self._usual_members = max(self._usual_members, members)
         if not self.is_waiting:
             self._count_complete_round()
@@ -231,13 +266,20 @@ class Keeper:
         """Return True if a copy of the current model would be at least as good as the kept one."""
         return not (kept.is_from_refit or self._preferred_rounds)
 
+    def _is_behind_copy(self, kept: _Kept) -> bool:
+        """A crowd notices a departure late, when it has already begun to forget."""
+        is_crowd = self._usual_members >= CROWD_MEMBERS_MIN
+        is_recent = kept.steps >= RECENT_FRACTION * self._host.steps
+        return self._is_spare(kept) and not (is_crowd and is_recent)
+
     def _count_incomplete_round(self) -> None:
         kept = None if self.weights is None else self._kept
-        if not self._missing_rounds and (kept is None or self._is_spare(kept)):
+        if not self._missing_rounds and (kept is None or self._is_behind_copy(kept)):
             self.keep(self._host.stash(self._model.shared_view()), is_from_refit=False)
         self._missing_rounds += 1
-        is_alone = self._members == 1 and not self._is_planned()  # It forgets within one round.
-        waited = self._missing_rounds - (1 if is_alone else GRACE_ROUNDS)
+        is_minority = 2 * self._members <= self._usual_members  # It forgets within one round.
+        grace = 1 if is_minority and not self._is_planned() else GRACE_ROUNDS
+        waited = self._missing_rounds - grace
         if self._kept is None or not (waited >= 0 or self._preferred_rounds):
             return
         if not waited % CHECK_ROUNDS and self._is_far_behind(self._kept):

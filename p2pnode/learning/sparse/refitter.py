@@ -29,6 +29,7 @@ from p2pnode.protocols.api.jobs import (
     LayerSolved,
     LayerUsed,
     MeasureLayer,
+    PooledStatistics,
     SolveLayer,
     UseLayer,
     Verdict,
@@ -142,6 +143,17 @@ class SparseRefitter(Refitter):
         has_same_statistics = snapshot.statistics == self._host.statistics.pooled.values
         return has_same_statistics and snapshot.version in (None, self._model.version)
 
+    def follow_statistics(self, former: PooledStatistics) -> None:
+        """Make the copy of a running refit fit the statistics that have replaced `former`."""
+        work = self._work
+        if work is None or work.snapshot.version is not None:
+            return
+        if work.snapshot.statistics != former.values:
+            return
+        statistics = self._host.statistics
+        if (weights := statistics.carry_over(work.snapshot.weights, former)) is not None:
+            work.snapshot = Snapshot(weights, None, statistics.pooled.values)
+
     def _use(self, job: UseLayer, work: Work | None) -> LayerUsed:
         keeper = self._keeper
         serves_kept = self._is_fitted and self.weights is keeper.weights
@@ -164,7 +176,9 @@ class SparseRefitter(Refitter):
         elif job.outcome in _WITHOUT_LAYER and work is not None:
             trained = work.snapshot.weights
             is_spoiled = is_worse_here and self._is_far_worse(trained, trained)
-            self._keep(None if is_spoiled else work.snapshot)
+            # The members of a planned run notice a departure in time to copy a later model.
+            is_spare = self._authors.is_planned and keeper.has_other_data
+            self._keep(None if is_spoiled else work.snapshot, is_fitted=not is_spare)
         elif job.outcome is RefitOutcome.LATEST_IS_BEST:
             self._keep(None if work is None or is_worse_here else work.snapshot, is_fitted=False)
         elif job.outcome is RefitOutcome.LACKS_MEMBERS and serves_kept and keeper.has_other_data:
@@ -366,7 +380,7 @@ class SparseRefitter(Refitter):
         return LayerSolved(report=RefitReport(RefitOutcome.UNCOMPARED), layer=layer)
 
     def _pack_kept_model(self) -> LayerSolved:
-        if (kept := self._keeper.preferred) is None or not self._keeper.can_send:
+        if not self._keeper.can_send or (kept := self._keeper.final_model()) is None:
             return LayerSolved()
         report = RefitReport(RefitOutcome.EARLIER_IS_BETTER)
         layer = pack_whole_model(kept, self._model.shapes)

@@ -122,7 +122,7 @@ class Ending:
         learner = self._session.learner
         has_drift = learner.outer_step.has_drift or learner.outer_step.has_corrected
         if learner.served_model is ServedModel.LAST_COMPLETE:
-            notify("ending with an earlier model, which has seen all members' data")
+            notify("ending with a model that has seen all members' data, instead of the latest")
         if not has_drift or learner.refitter.weights is not None:
             return
         if learner.rounds.find_refit_obstacle() is RefitObstacle.NO_INPUTS:

@@ -14,6 +14,7 @@ from p2pnode.learning import costs
 from p2pnode.learning.costs import available_memory, estimate_memory
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.wire.limits import LAPTOP
+from tests.p2pnode.loop.fragments import make_pair, train
 from tests.support.errors import raises
 from tests.support.sparse_loop import WEIGHTS, Loop
 
@@ -82,3 +83,15 @@ def test_a_loop_is_refused_only_if_its_copies_do_not_fit(
         monkeypatch.setattr(costs, "available_memory", lambda device: 12 * WEIGHTS - 1)
         with raises(ErrorCode.NOT_ENOUGH_MEMORY, "model"):
             Loop(2, 1.0, tmp_path, stack)
+
+
+@pytest.mark.realtime
+def test_a_loop_is_refused_if_its_optimizer_has_taken_the_room_of_a_later_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(costs, "CHECKED_BYTES_MIN", 0)
+    with ExitStack() as stack:
+        ann, bob = make_pair(tmp_path, stack, torch.float32)
+        monkeypatch.setattr(costs, "available_memory", lambda device: WEIGHTS)
+        with raises(ErrorCode.NOT_ENOUGH_MEMORY, "model"):
+            train(ann, bob, rounds=1)

@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 
 from p2pnode import Shard, Task
+from p2pnode.learning.sparse import keeper
 from p2pnode.learning.sparse.keeper import Keeper
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import SolveLayer
@@ -216,3 +217,28 @@ def test_a_regression_model_keeps_the_range_of_an_absent_member():
     swarm.run(15)
     assert serves_earlier(swarm)
     assert max(node.score(everyone) for node in swarm.running) < before + 0.02
+
+
+def test_what_is_left_of_a_crowd_serves_the_winner_of_its_last_comparison(monkeypatch):
+    monkeypatch.setattr(keeper, "CROWD_MEMBERS_MIN", 3)
+    swarm = learning_swarm(regression_task, 3)
+    swarm.start(0, 1, 2)
+    swarm.run(15)
+    kept = swarm[0].model.learner.keeper
+    earlier = kept.weights
+    swarm.run_until(lambda: kept.weights is not earlier, 30)
+    winner = kept.weights
+    swarm.stop(1, 2)
+    swarm.run_until(lambda: serves_earlier(swarm), 10)
+    assert swarm[0].model.learner.shared_weights() is winner
+
+
+def test_a_member_that_loses_its_power_just_after_a_refit_serves_the_fitted_model():
+    swarm = fitted_swarm()
+    swarm.run(0.5)
+    before = served(swarm[2])
+    swarm.stop(2)
+    swarm.partition([2])
+    swarm.start(2)
+    swarm.run(1)
+    assert served(swarm[2]) == before
