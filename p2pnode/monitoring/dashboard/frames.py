@@ -20,6 +20,7 @@ from p2pnode.errors import ErrorCode, split_hints
 from p2pnode.monitoring.dashboard.buffer import without_none
 from p2pnode.status.alerts import Severity
 from p2pnode.status.node import SHORT_ID_LENGTH, MemberStatus, NodeState, NodeStatus
+from p2pnode.status.refit import describe_refit
 from p2pnode.status.serialization import to_json
 from p2pnode.status.training import Training, TrainingState, derive_member_state, derive_training
 
@@ -120,6 +121,7 @@ def _running_node(status: NodeStatus) -> dict[str, Any]:
         "data_cap": to_json(status.data_cap),
         "alone": status.alone_metric,
         "privacy": status.privacy.text if status.privacy else None,
+        "last_layer": describe_refit(status.refit) if status.refit else None,
     }
 
 

@@ -1,7 +1,7 @@
 // The shared model's metrics on each member's validation data, and on all of it together.
 
 import { keep, write } from "./drawing.js";
-import { count, number, percent } from "./format.js";
+import { count, duration, number, percent } from "./format.js";
 
 const METRICS = [
   ["loss", "Loss", number],
@@ -13,6 +13,7 @@ const METRICS = [
 ];
 
 function remark(member) {
+  if (member.is_absent) return member.is_pooled ? "absent" : "absent; not pooled";
   if (!member.is_pooled) return "not pooled";
   if (member.evaluates_only) return "evaluates only";
   return member.has_plateaued ? "on a plateau" : "";
@@ -33,9 +34,9 @@ export function drawEvaluation({ section, columns, rows, note }, evaluation) {
   const hasNotes = members.some(remark);
   const noteCell = (text) => (hasNotes ? [text] : []);
   const byName = [...members].sort((item, other) => item.name.localeCompare(other.name, "en", { numeric: true }));
-  const lines = byName.map((member) => ({ id: member.id, texts: [member.name, ...figures(member), ...noteCell(remark(member))] }));
-  if (pooled && members.length > 1) lines.push({ id: "pooled", texts: ["Pooled", ...figures(pooled), ...noteCell("")] });
-  drawCells(columns, ["Member", "Samples", ...shown.map(([, name]) => name), ...noteCell("Note")], () => header("col"));
+  const lines = byName.map((member) => ({ id: member.id, texts: [member.name, ...figures(member), duration(member.age_s), ...noteCell(remark(member))] }));
+  if (pooled && members.length > 1) lines.push({ id: "pooled", texts: ["Pooled", ...figures(pooled), "", ...noteCell("")] });
+  drawCells(columns, ["Member", "Samples", ...shown.map(([, name]) => name), "Age", ...noteCell("Note")], () => header("col"));
   keep(rows, lines, (line) => line.id, () => document.createElement("tr"), (row, line) => {
     row.classList.toggle("pooled", line.id === "pooled");
     drawCells(row, line.texts, (index) => (index ? document.createElement("td") : header("row")));

@@ -54,6 +54,7 @@ function drawNow() {
   drawCurves(frame);
   drawEvaluation({ section: $("evaluation"), columns: $("evaluation-columns"), rows: $("evaluation-rows"), note: $("evaluation-note") }, frame.evaluation);
   drawTable({ columns: $("columns"), rows: $("rows") }, frame, chosen, metricOf(frame), choose);
+  drawLastLayers(frame);
   drawFacts(frame);
 }
 
@@ -157,6 +158,15 @@ function drawCurves(frame) {
   });
   const alone = series.length <= 6 && series.some((item) => item.points.some((point) => point.alone?.[metric] != null));
   text("curves-note", curves.reading ? curves.reading : alone ? "Dashed: training alone." : series.length > 6 ? "The thick line is the mean." : "");
+}
+
+/** The row `last layer` of `p2pnode status`. Local nodes with the same text share a line. */
+function drawLastLayers(frame) {
+  const byLayer = Map.groupBy(frame.nodes.filter((node) => node.last_layer), (node) => node.last_layer);
+  const note = () => Object.assign(document.createElement("p"), { className: "note" });
+  keep($("last-layers"), [...byLayer], ([layer]) => layer, note, (line, [layer, nodes]) => {
+    write(line, `Last layer at ${nodes.map((node) => shortName(node.name)).join(", ")}: ${layer}.`);
+  });
 }
 
 function drawFacts(frame) {

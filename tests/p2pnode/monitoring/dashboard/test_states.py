@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from p2pnode.cli.node.status_view import member_rows, status_lines
+from p2pnode.cli.node.status_view import evaluation_lines, member_rows, status_lines
 from p2pnode.monitoring.client import ask_async, fetch_status_async
 from p2pnode.monitoring.dashboard import server
 from p2pnode.monitoring.dashboard.address import DashboardAddress
@@ -19,6 +19,7 @@ from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
 from p2pnode.monitoring.dashboard.replay import SimulationReplay
 from p2pnode.monitoring.dashboard.server import DashboardServer
 from p2pnode.node.control import control_server
+from p2pnode.status.refit import EARLIER_MODEL
 from p2pnode.status.serialization import to_json
 from tests.support.browser import CHROMIUM, Page, browser
 from tests.support.daemons import Daemon
@@ -34,6 +35,8 @@ pytestmark = [
 
 QUIET = ("--listen", "/ip4/127.0.0.1/tcp/0", "--set", "mdns=false", "--set", "upnp=false")
 STATES = "[...document.querySelectorAll('#rows td:last-child')].map((cell) => cell.textContent)"
+SCORES = """[...document.querySelectorAll('#evaluation tr')].map(
+    (row) => [...row.cells].map((cell) => cell.textContent))"""
 # Only the page's limit for a silent stream is this long.
 SHORTEN_LONG_TIMERS = """
 const wait = setTimeout;
@@ -99,6 +102,48 @@ async def test_names_each_state_as_status_does(
         assert member_rows(status)[1][-1].endswith("idle")
         status = replace(status, members=status_with(members=[members[0], BOB]).members)
         await page.until_text("subtitle", "2 nodes: 1 running, 1 online")
+        assert page.errors == []
+
+
+async def test_shows_score_ages_and_absences_as_status_does(page: Page, tmp_path: Path) -> None:
+    score = {"count": 50, "metrics": {"loss": 0.5}, "model": "new", "position": 9}
+    absent = score | {"is_absent": True}
+    members = [
+        score | {"id": "alice", "name": "ann", "is_local": True, "age_s": 3.0},
+        absent | BOB | {"age_s": 3720.0, "model": "old", "is_pooled": False},
+        absent | {"id": "e", "name": "eve", "age_s": 40.0},
+    ]
+    pooled = {"members": 2, "count": 100, "class_count": 0, "metrics": {}, "is_exact": True}
+    status = status_with(name="ann", evaluation={"members": members, "pooled": pooled})
+
+    async def answer(request: dict[str, Any]) -> Any:
+        return to_json(status)
+
+    async with control_server(tmp_path, answer), showing(page, LocalNodes([tmp_path])):
+        await page.until_text("evaluation-rows", "eve")
+        head, *rows, total = await page.run(SCORES)
+        assert head[-2:] == ["Age", "Note"]
+        assert total[-2:] == ["", ""]
+        printed = evaluation_lines(status.evaluation)[1 : 1 + len(members)]
+        assert [" ".join(row).split() for row in rows] == [line.split() for line in printed]
+        assert page.errors == []
+
+
+async def test_shows_an_earlier_model_only_while_it_is_served(
+    page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "REFRESH_INTERVAL_S", 0.02)
+    name = "<b>ann</b>"  # A name is text, not markup.
+    status = status_with(name=name, refit={"serves_earlier": True}, absent_members=[BOB])
+
+    async def answer(request: dict[str, Any]) -> Any:
+        return to_json(status)
+
+    async with control_server(tmp_path, answer), showing(page, LocalNodes([tmp_path])):
+        await page.until_text("last-layers", f"{name}: {EARLIER_MODEL}")
+        assert "bob" in await page.text("condition-text")
+        status = status_with(name=name, refit={"serves_earlier": False})
+        await page.until("!document.getElementById('last-layers').hasChildNodes()")
         assert page.errors == []
 
 
