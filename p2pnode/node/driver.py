@@ -322,7 +322,7 @@ class CoreDriver:
                 parts.history.record_merge(self.merged_with)
                 parts.jobs.put(effect)
             case fx.CheckpointWanted():
-                parts.jobs.checkpoints.request()
+                parts.jobs.checkpoints.request_extra()
             case _ if isinstance(effect, CoreJob):
                 parts.jobs.put(effect)
             case fx.AppendLedger() | fx.TrimLedger():

@@ -21,6 +21,7 @@ DATED_MODEL_BYTES_PER_S = 5e3  # 0.02 GB per hour.
 DATED_MODEL_S_MIN = 300.0
 BATCH_BYTES_PER_S = 4e3  # 0.014 GB per hour, which SQLite's log and pages about triple.
 BATCH_BURST_BYTES = 1 << 20  # The first minute of a small model, whose rounds run back to back.
+EXTRA_CHECKPOINT_BYTES = 256 << 20  # Per start, for fitted models. The last may exceed it.
 EDGE_WEAR_FACTOR = 2  # The flash memory of a small board wears out sooner.
 # A power cut loses a minute of training, or up to an hour with a large model.
 CHECKPOINT_S_MIN = 60.0

@@ -185,7 +185,7 @@ class Drift(Enum):
     @property
     def shows_different_data(self) -> bool:
         """True if an absent member's data would be forgotten, and the run may prevent that."""
-        return self not in (Drift.NONE, Drift.ONLY_AVERAGES, Drift.GAME)
+        return self in (Drift.CORRECTED, Drift.AWAITS_FREEZE, Drift.UNKNOWN_OPTIMIZER)
 
 
 class Verdict(Enum):

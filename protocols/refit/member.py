@@ -131,7 +131,7 @@ class Refit:
         self._offers = 0
         self._bans = len(context.members.banned)
         self._copy_outdated_at = math.inf
-        self._saved_entries = 0
+        self._saved_entries = subject.entries
         # What the trainer does and holds.
         self._asked: tuple[Fit, int] | None = None  # The exchange of the running job.
         self._offered_for = b""  # The model, if the running job packs the kept one.

@@ -31,6 +31,7 @@ EVIDENCE_MIN = 16  # Samples, beyond one for each factor that was fitted.
 FACTOR_ITERATIONS = 100
 SMOOTHING_ITERATIONS = 3
 SMOOTHING_MAX = 0.5
+SOFTMAX_IMBALANCE_MAX = 0.02  # From rounding. A regression with n outputs has about 1 / sqrt(n).
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +89,13 @@ def read_objective(batches: Sequence[Feedback]) -> Objective | None:
 def is_other_loss(batches: Sequence[Feedback]) -> bool:
     """Return True if the batches contradict a cross-entropy."""
     return read_objective(batches) is None
+
+
+def is_regression(batches: Sequence[Feedback]) -> bool:
+    """Return False for any loss on a softmax, whose gradient adds up to zero for each sample."""
+    gradients = np.concatenate([batch.gradient for batch in batches])
+    gradients = gradients[np.isfinite(gradients).all(1)].astype(np.float64)
+    return bool(np.abs(gradients.sum(1)).sum() > SOFTMAX_IMBALANCE_MAX * np.abs(gradients).sum())
 
 
 def with_two_classes(logits: Floats) -> Floats:

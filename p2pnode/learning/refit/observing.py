@@ -56,6 +56,11 @@ class RefitSource(ABC):
         """The number of training samples, or 0 if it is unknown."""
         return 0
 
+    @property
+    def is_regression(self) -> bool:
+        """True once the gradients have shown that the last layer's outputs are no classes."""
+        return False
+
     @abstractmethod
     def observe(self, weights: Model, count: int) -> list[Observation]:
         """Run the shared `weights` on about `count` training samples, and change nothing."""

@@ -13,7 +13,7 @@ It gives the model up if that is far worse on its own data than the current one.
 immature, or the data have changed. A member that is left alone tolerates more, because its current
 model is good only for its own share of the data.
 
-Without classes, nothing shows whether the others' data stand in for the absent ones. A planned run
+For a regression, nothing shows whether the others' data stand in for the absent ones. A planned run
 then ends between the two models, and the closer to the current one, the earlier the departure was.
 """
 
@@ -32,7 +32,7 @@ from p2pnode.learning.scoring.scorer import Scorer, regression
 from p2pnode.learning.sparse.live_model import LiveModel
 from p2pnode.learning.sparse.vote import CROWD_MEMBERS_MIN
 from p2pnode.protocols.api.jobs import PooledStatistics
-from p2pnode.protocols.api.refit import ATTACHED_VALUES_MAX, LAYER_VALUES_MAX, RefitObstacle
+from p2pnode.protocols.api.refit import ATTACHED_VALUES_MAX, LAYER_VALUES_MAX
 from p2pnode.protocols.encoding.streamed import Source, StreamedModel
 from p2pnode.protocols.encoding.tensors import Model
 
@@ -51,7 +51,6 @@ COPY_REGRESSION_MAX = 0.15
 # Without validation data, a model is immature if it has had less than this fraction of the steps.
 MATURE_FRACTION = 0.2
 RECENT_FRACTION = 2 / 3  # Of the steps. The winner of the latest comparison has had more.
-_WITHOUT_CLASSES = (RefitObstacle.NO_LAYER, RefitObstacle.OTHER_LOSS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,8 +139,12 @@ class Keeper:
     @property
     def weights(self) -> Model | None:
         """The kept model, if there is one."""
+        return None if (kept := self._valid) is None else kept.weights
+
+    @property
+    def _valid(self) -> _Kept | None:
         kept = self._kept
-        return kept.weights if kept is not None and kept.statistics == self._statistics else None
+        return kept if kept is not None and kept.statistics == self._statistics else None
 
     @property
     def preferred(self) -> Model | None:
@@ -161,8 +164,7 @@ class Keeper:
     @property
     def _is_blended(self) -> bool:
         source = self._host.refit_source
-        has_no_classes = source is not None and source.obstacle in _WITHOUT_CLASSES
-        return has_no_classes and self._is_planned()
+        return source is not None and source.is_regression and self._is_planned()
 
     @property
     def misses_members(self) -> bool:
@@ -273,7 +275,7 @@ class Keeper:
         return self._is_spare(kept) and not (is_crowd and is_recent)
 
     def _count_incomplete_round(self) -> None:
-        kept = None if self.weights is None else self._kept
+        kept = self._valid
         if not self._missing_rounds and (kept is None or self._is_behind_copy(kept)):
             self.keep(self._host.stash(self._model.shared_view()), is_from_refit=False)
         self._missing_rounds += 1
@@ -288,7 +290,9 @@ class Keeper:
             self.prefer_briefly()
 
     def _is_far_behind(self, kept: _Kept) -> bool:
-        if not self._scorer.is_cheap:
+        # Scores would use local statistics, which don't fit a model that was carried over.
+        may_be_carried = self._is_planned() and self._host.statistics.awaits_freeze
+        if may_be_carried or not self._scorer.is_cheap:
             return kept.steps < MATURE_FRACTION * self._host.steps
         scores = self._scorer.score(self._model.shared_view(), kept.weights)
         regression_max = SEVERE_REGRESSION if kept.is_from_refit else COPY_REGRESSION_MAX
@@ -305,12 +309,15 @@ class Keeper:
             state["was_released"] = True
         if (census := self.census) is not None:
             state["census"] = [census.weights.tolist(), census.members, census.has_drift]
-        kept = None if self.weights is None else self._kept
-        is_cheap = self._model.code.parameters <= LAYER_VALUES_MAX and self.has_other_data
+        kept = self._valid
+        is_small = self._model.code.parameters <= LAYER_VALUES_MAX
+        is_cheap = is_small and self.has_other_data
         if kept is not None and (is_served or is_cheap or self._preferred_rounds):
             rounds = self._preferred_rounds or int(is_served and self.has_other_data)
             state["model"] = [kept.statistics, kept.steps, kept.is_from_refit, rounds]
-            if not is_served or self._host.half_dtypes:  # The served tensors are then rounded.
+            # The served tensors may be rounded, or a blend, which only a large model adopts.
+            is_blend = self._is_blended and is_small
+            if not is_served or self._host.half_dtypes or is_blend:
                 tensors |= {f"{KEPT_KEY}.{name}": value for name, value in kept.weights.items()}
         return {KEPT_KEY: state}
 

@@ -178,9 +178,11 @@ class SparseRefitter(Refitter):
             is_spoiled = is_worse_here and self._is_far_worse(trained, trained)
             # The members of a planned run notice a departure in time to copy a later model.
             is_spare = self._authors.is_planned and keeper.has_other_data
-            self._keep(None if is_spoiled else work.snapshot, is_fitted=not is_spare)
+            self._keep(None if is_spoiled else work.snapshot, is_from_refit=not is_spare)
         elif job.outcome is RefitOutcome.LATEST_IS_BEST:
-            self._keep(None if work is None or is_worse_here else work.snapshot, is_fitted=False)
+            self._keep(
+                None if work is None or is_worse_here else work.snapshot, is_from_refit=False
+            )
         elif job.outcome is RefitOutcome.LACKS_MEMBERS and serves_kept and keeper.has_other_data:
             keeper.prefer_briefly()  # The rounds show the absence only later.
         elif self._has_lost(job.outcome, work):
@@ -233,13 +235,13 @@ class SparseRefitter(Refitter):
             self._is_whole = job.layer.is_whole
             self._fitted_id = sha256(job.layer.values).digest()
 
-    def _keep(self, snapshot: Snapshot | None, *, is_fitted: bool = True) -> None:
+    def _keep(self, snapshot: Snapshot | None, *, is_from_refit: bool = True) -> None:
         if snapshot is None or not (self._keeper.may_keep and self._is_valid(snapshot)):
             self._keeper.drop()
             return
         is_copy = snapshot.version is None
         copy = snapshot.weights if is_copy else self._host.stash(snapshot.weights)
-        self._keeper.keep(copy, is_from_refit=is_fitted)
+        self._keeper.keep(copy, is_from_refit=is_from_refit)
 
     def _is_far_worse(self, fitted: Model, trained: Model) -> bool:
         """A fitted or kept model takes the place of the guard's, so it must be about as good."""

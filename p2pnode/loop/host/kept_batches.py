@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.learning.forward import map_tensors
-from p2pnode.learning.refit.objective import Feedback, is_other_loss
+from p2pnode.learning.refit.objective import Feedback, is_other_loss, is_regression
 from p2pnode.learning.refit.observing import (
     LOSS_CHECK_SAMPLES,
     Observation,
@@ -96,11 +96,13 @@ class KeptBatches:
 
     Attributes:
         obstacle: Why no batches are kept any longer, if so.
+        is_regression: See `RefitSource`.
         step_samples: The number of samples in the latest step that was kept.
     """
 
     def __init__(self, model: nn.Module, layer: nn.Linear, shared: Collection[str]) -> None:
         self.obstacle = RefitObstacle.NONE
+        self.is_regression = False
         self.step_samples = 0
         self._layer = layer
         needed = {id(value) for name, value in parameters_of(model).items() if name in shared}
@@ -190,7 +192,9 @@ class KeptBatches:
             self._paused_steps = PAUSE_SAMPLES // self.step_samples
         if self._samples >= LOSS_CHECK_SAMPLES and not self._has_checked_loss:
             self._has_checked_loss = True
-            if is_other_loss([batch.feedback() for batch in self._batches]):
+            feedback = [batch.feedback() for batch in self._batches]
+            if is_other_loss(feedback):
+                self.is_regression = is_regression(feedback)
                 self._give_up(RefitObstacle.OTHER_LOSS)
 
     def _give_up(self, obstacle: RefitObstacle) -> None:

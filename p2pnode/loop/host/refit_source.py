@@ -101,6 +101,10 @@ class LoopRefitSource(RefitSource):
         return RefitObstacle.NO_INPUTS if self._kept is None else self._kept.obstacle
 
     @property
+    def is_regression(self) -> bool:
+        return self._kept is not None and self._kept.is_regression
+
+    @property
     def trained_samples(self) -> int:
         return 0 if self._kept is None else self._steps * self._kept.step_samples
 

@@ -118,7 +118,7 @@ class Ending:
         self._wait_for(ApplyArrived())
 
     def explain_missing_refit(self) -> None:
-        """Report an earlier model, or what has prevented a refit although the data differ."""
+        """Report a kept model, or what has prevented a refit although the data differ."""
         learner = self._session.learner
         has_drift = learner.outer_step.has_drift or learner.outer_step.has_corrected
         if learner.served_model is ServedModel.LAST_COMPLETE:

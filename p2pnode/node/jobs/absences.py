@@ -1,14 +1,14 @@
 """Find the members whose data the shared model of an open-ended run is forgetting.
 
-A member is *absent* if it stopped publishing while client drift was being corrected, which shows
-that the members' data differ, and this node has trained on for a while. The clock is this node's
-step count, so nobody becomes absent while this node is paused or has finished.
+A member is *absent* if it stopped publishing while client drift showed that the members' data
+differ, and this node has trained on for a while. The clock is this node's step count, so nobody
+becomes absent while this node is paused or has finished.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from p2pnode.protocols.api.jobs import Apply, Drift, StepsTaken, Terms
+from p2pnode.protocols.api.jobs import Apply, StepsTaken, Terms
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import remember
 
@@ -32,7 +32,7 @@ class Absences:
     def __init__(self) -> None:
         self._members: dict[PeerId, _Member] = {}
         self._steps = 0
-        self._corrected_step = 0
+        self._drift_step = 0
 
     @property
     def absent(self) -> dict[PeerId, str]:
@@ -47,7 +47,7 @@ class Absences:
     def record_updates(self, job: Apply) -> None:
         """Record that the authors of the added entries are publishing."""
         for author in {author_of(entries.log) for entries in job.add} & self._members.keys():
-            if self._is_long_after(self._corrected_step):
+            if self._is_long_after(self._drift_step):
                 del self._members[author]
             else:
                 self._members[author].update_step = self._steps
@@ -59,8 +59,8 @@ class Absences:
         if terms.aggregated is not None:  # Nobody knows who contributes.
             self._members.clear()
         publishing = set(terms.peers)
-        if result.drift is Drift.CORRECTED:
-            self._corrected_step = result.steps
+        if result.drift.shows_different_data:
+            self._drift_step = result.steps
             for peer in publishing - self._members.keys():
                 remember(self._members, peer, _Member(result.steps), MEMBERS_MAX)
         for peer, member in self._members.items():

@@ -9,6 +9,7 @@ from p2pnode.ipc.messages import WriteCheckpoint
 from p2pnode.node.jobs.progress import TrainingProgress
 from p2pnode.node.persistence.checkpointing import CheckpointWriter
 from p2pnode.node.scheduling import (
+    EXTRA_CHECKPOINT_BYTES,
     RETRY_S_MAX,
     RETRY_S_MIN,
     SAVE_TIME_SHARE_MAX,
@@ -51,6 +52,8 @@ class CheckpointScheduler:
         self._sum_failure: str | None = None
         self._sum_s = 0.0
         self._sum_bytes = 0
+        self._bytes = progress.model_size  # Of the last checkpoint with its sum.
+        self._extra_bytes = 0
 
     @property
     def failure(self) -> str | None:
@@ -71,9 +74,11 @@ class CheckpointScheduler:
 
     def idle_timeout_s(self) -> float | None:
         """Return how long an idle node may wait before it saves its last steps, if it has any."""
-        if not (self.is_enabled and self.unsaved_steps) or self._config.task == CUSTOM_LOOP:
+        has_news = self.unsaved_steps or self._is_requested
+        if not (self.is_enabled and has_news) or self._config.task == CUSTOM_LOOP:
             return None
-        return max(RETRY_S_MIN, self._due_at - time.monotonic())
+        due_at = self._not_before if self._is_requested else self._due_at
+        return max(RETRY_S_MIN, due_at - time.monotonic())
 
     def keep_last(self) -> None:
         """Write no more checkpoints, because the last one holds a run's final model."""
@@ -82,6 +87,12 @@ class CheckpointScheduler:
     def request(self) -> None:
         """Have the next checkpoint written as soon as the limit on time allows."""
         self._is_requested = True
+
+    def request_extra(self) -> None:
+        """Like `request`, within a limit on disk wear."""
+        if self._extra_bytes < EXTRA_CHECKPOINT_BYTES:
+            self._extra_bytes += self._bytes
+            self.request()
 
     def record_steps(self, steps: int) -> None:
         """Count local steps toward the next checkpoint."""
@@ -130,7 +141,8 @@ class CheckpointScheduler:
         self._not_before = next_due_time(
             started, interval_s=0.0, time_share=SAVE_TIME_SHARE_MAX, duration_s=self.last_duration_s
         )
-        interval_s = checkpoint_interval_s(self._config, result.size + self._sum_bytes)
+        self._bytes = result.size + self._sum_bytes
+        interval_s = checkpoint_interval_s(self._config, self._bytes)
         self._due_at = max(self._not_before, started + interval_s)
 
     def _postpone(self) -> None:

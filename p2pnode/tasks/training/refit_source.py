@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from p2pnode.learning.forward import call_model, evaluating
 from p2pnode.learning.hooks.last_layer import LastLayer, NamedLayer
 from p2pnode.learning.random_state import keeping_random_state
-from p2pnode.learning.refit.objective import is_other_loss
+from p2pnode.learning.refit.objective import is_other_loss, is_regression
 from p2pnode.learning.refit.observing import Observation, RefitSource, observe_losses
 from p2pnode.learning.score import Holding
 from p2pnode.protocols.api.refit import RefitObstacle
@@ -48,6 +48,7 @@ class TaskRefitSource(RefitSource):
         self._count_steps = count_steps
         self._beat = beat
         self._has_other_loss = False
+        self._is_regression = False
 
     @property
     def layer(self) -> NamedLayer | None:
@@ -58,6 +59,10 @@ class TaskRefitSource(RefitSource):
         if self.layer is None:
             return RefitObstacle.NO_LAYER
         return RefitObstacle.OTHER_LOSS if self._has_other_loss else RefitObstacle.NONE
+
+    @property
+    def is_regression(self) -> bool:
+        return self._is_regression
 
     @property
     def trained_samples(self) -> int:
@@ -75,10 +80,10 @@ class TaskRefitSource(RefitSource):
         layer = self.layer.module
         with self._holding(weights), keeping_random_state(model), evaluating(model):
             training = self._observe(layer, data.train, count)
-            self._has_other_loss = not training or is_other_loss(
-                [each.feedback for each in training]
-            )
+            feedback = [each.feedback for each in training]
+            self._has_other_loss = not feedback or is_other_loss(feedback)
             if self._has_other_loss:
+                self._is_regression = bool(feedback) and is_regression(feedback)
                 return []
             validation = self._observe(layer, data.test, int(VALIDATION_FRACTION * count))
         return [*training, *(replace(each, is_validation=True) for each in validation)]

@@ -94,4 +94,4 @@ def test_a_loop_is_refused_if_its_optimizer_has_taken_the_room_of_a_later_copy(
         ann, bob = make_pair(tmp_path, stack, torch.float32)
         monkeypatch.setattr(costs, "available_memory", lambda device: WEIGHTS)
         with raises(ErrorCode.NOT_ENOUGH_MEMORY, "model"):
-            train(ann, bob, rounds=1)
+            train(ann, bob, rounds=3)

@@ -444,32 +444,30 @@ def test_the_final_model_has_the_classes_of_a_member_that_never_returns(tmp_path
     script = Script(members=3, groups=3, epochs=16, uses_epochs=uses_epochs, rate=0.02)
     script = replace(script, arguments=arguments)
 
-    async def kill_one(lab):
-        await lab.until(lambda: len(script.ended_epochs) >= 3 * 11)
-        lab.machines[2].kill()
-
-    endings = script.run(tmp_path, kill_one)
+    endings = script.run(tmp_path, kill_last_after(script, 11))
     assert_one_good_model([each.model for each in endings])
     assert all("has seen all members' data" in each.printed for each in endings)
 
 
-def kill_third_after(script, epochs):
+def kill_last_after(script, epochs):
     async def story(lab):
-        await lab.until(lambda: len(script.ended_epochs) >= 3 * epochs)
-        lab.machines[2].kill()
+        await lab.until(lambda: len(script.ended_epochs) >= script.members * epochs)
+        lab.machines[-1].kill()
 
     return story
 
 
-@pytest.mark.parametrize("uses_epochs", [True, False], ids=["epochs", "plain"])
-def test_a_departure_before_batch_norm_is_frozen_loses_no_classes(tmp_path, uses_epochs):
+@pytest.mark.parametrize(
+    ("members", "uses_epochs"), [(3, True), (3, False), (2, False)], ids=["epochs", "plain", "pair"]
+)
+def test_a_departure_before_batch_norm_is_frozen_loses_no_classes(tmp_path, members, uses_epochs):
     def model():
         norm = nn.Unflatten(1, (24, 2)), nn.BatchNorm1d(24), nn.Flatten()
         return nn.Sequential(nn.Linear(64, 48), *norm, nn.ReLU(), nn.Linear(48, 10))
 
-    script = Script(model=model, members=3, groups=3, epochs=32, uses_epochs=uses_epochs)
-    script = replace(script, arguments={"min_members": 2, "patience_s": 3})
-    endings = script.run(tmp_path, kill_third_after(script, 11))
+    script = Script(model=model, members=members, groups=members, uses_epochs=uses_epochs)
+    script = replace(script, epochs=32, arguments={"min_members": members - 1, "patience_s": 3})
+    endings = script.run(tmp_path, kill_last_after(script, 11))
     assert_one_good_model([each.model for each in endings])
 
 
@@ -481,7 +479,7 @@ def test_a_regression_gains_from_the_steps_after_an_early_departure(tmp_path, mo
         script = Script(loss=squared_error, members=3, groups=3, epochs=16, uses_epochs=False)
         script = replace(script, rate=0.02, arguments={"min_members": 2, "patience_s": 3})
         directory.mkdir()
-        endings = script.run(directory, kill_third_after(script, 5))
+        endings = script.run(directory, kill_last_after(script, 5))
         assert len({contents(each.model) for each in endings}) == 1
         assert all("has seen all members' data" in each.printed for each in endings)
         return squared_error(endings[0].model, *digits(p2pnode.Shard(0, 1, 0)).test_data).item()

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from p2pnode.learning.refit.objective import read_objective
+from p2pnode.learning.refit.objective import is_regression, read_objective
 from p2pnode.learning.refit.observing import make_feedback
 
 WEIGHTS = torch.tensor([1.0, 4.0, 0.5, 2.0, 1.0])
@@ -117,3 +117,16 @@ def test_refuses_a_regression_with_one_output():
 def test_single_samples_prove_nothing():
     objective = read_objective(observe(OTHER_LOSSES["focal"], size=1, batches=12)[0])
     assert objective is None or not objective.is_verified
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("outputs", [1, 5, 500])
+def test_tells_a_regression_from_any_loss_on_a_softmax(outputs, dtype):
+    def squared_error(logits, labels):
+        return (logits - torch.randn_like(logits)).square().mean()
+
+    def with_sample_weights(logits, labels):
+        return (F.cross_entropy(logits, labels, reduction="none") * (1 + labels)).mean()
+
+    assert is_regression(observe(squared_error, classes=outputs, dtype=dtype)[0])
+    assert not is_regression(observe(with_sample_weights, classes=outputs + 1, dtype=dtype)[0])

@@ -23,7 +23,7 @@ ALONE = TakeSteps(0, 1)
 UPDATE = Apply((EntryRange(log_of(1), 0, b"entry"),))
 
 
-def at(steps: int, drift: Drift = Drift.AWAITS_FREEZE) -> StepsTaken:
+def at(steps: int, drift: Drift = Drift.NONE) -> StepsTaken:
     return StepsTaken(0, b"", 1.0, steps=steps, drift=drift)
 
 
@@ -59,7 +59,7 @@ def test_a_slow_member_is_not_absent() -> None:
 
 
 @pytest.mark.parametrize("earlier", Drift)
-def test_nobody_is_absent_without_a_recent_correction(earlier: Drift) -> None:
+def test_nobody_is_absent_without_recent_drift(earlier: Drift) -> None:
     absences = after_updates(at(100, earlier), at(1000))
     absences.record_round(ALONE, at(5000))
     assert not absences.absent
