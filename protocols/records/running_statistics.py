@@ -309,8 +309,8 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
         # A member that trains alone has newer statistics than its record.
         is_alone = all(part.author == self._me for parts in chosen for part in parts)
         is_needed = is_frozen or model.pace.has_stopped or model.pace.partners or not is_alone
-        is_needed = is_needed or (model.pace.plan and model.statistics.values)  # By a kept model.
-        values = b"".join(values for _, values in self._pooled) if is_needed else b""
+        may_keep_model = model.pace.plan and model.statistics.values  # That needs them too.
+        values = b"".join(each for _, each in self._pooled) if is_needed or may_keep_model else b""
         statistics = PooledStatistics(values, is_frozen)
         if statistics != model.statistics:
             model.statistics = statistics
