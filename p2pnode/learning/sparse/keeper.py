@@ -50,7 +50,7 @@ CHECK_ROUNDS = 8
 COPY_REGRESSION_MAX = 0.15
 # Without validation data, a model is immature if it has had less than this fraction of the steps.
 MATURE_FRACTION = 0.2
-RECENT_FRACTION = 2 / 3  # Of the steps. The winner of the latest comparison has had more.
+RECENT_FRACTION = 0.4  # Of the steps. They can double between two comparisons of a young crowd.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
