@@ -146,7 +146,9 @@ class Daemon:
         if self.process.poll() is None:
             self.process.kill()
             self.process.wait()
-        assert CODE_FROM_DATA not in self.log.read_text("utf-8", "replace")
+        lines = self.log.read_text("utf-8", "replace").splitlines()
+        executed = [line for line in lines if CODE_FROM_DATA in line]
+        assert not executed, executed
 
 
 @pytest.fixture
