@@ -89,8 +89,8 @@ class CheckpointScheduler:
         self._is_requested = True
 
     def request_extra(self) -> None:
-        """Like `request`, within a limit on disk wear."""
-        if self._extra_bytes < EXTRA_CHECKPOINT_BYTES:
+        """Like `request`, within a limit on disk wear, unless the user has chosen an interval."""
+        if not self._config.checkpoint_every_s and self._extra_bytes < EXTRA_CHECKPOINT_BYTES:
             self._extra_bytes += self._bytes
             self.request()
 
